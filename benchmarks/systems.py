@@ -32,7 +32,7 @@ from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
-RELEASE = "ad57317c"
+RELEASE = "bb0b191e"
 """The commit of the previous release."""
 
 

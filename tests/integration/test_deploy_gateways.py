@@ -1,4 +1,4 @@
-"""Gateways under real systemd, from the last release through an upgrade, a renewal and a restore."""
+"""Gateways under real systemd, from a release without roles through an upgrade, a renewal and a restore."""
 
 from __future__ import annotations
 

@@ -31,10 +31,9 @@ def is_subsumed(name):
     if not name.startswith(RELEASES):
         released = {manifest["format"] for each, manifest in MANIFESTS.items() if each.startswith(RELEASES)}
         return MANIFESTS[name]["format"] in released
-    if name == f"{LAST}/cluster-stopped":  # The rolling upgrade opens such directories too.
-        return True
-    # A killed store also has the files of an earlier clean stop.
-    return name.endswith(("-stopped", "-closed")) and not name.startswith((FIRST, LAST))
+    # A killed store also has the files of an earlier clean stop, and the rolling upgrade opens stopped nodes.
+    is_kept = name.startswith(FIRST) or name == f"{LAST}/embedded-closed"
+    return name.endswith(("-stopped", "-closed")) and not is_kept
 
 
 def each_fixture(kind):

@@ -1,10 +1,10 @@
-"""Processes of 0.5.0 on PostgreSQL are replaced one at a time, and can return until the finalization."""
+"""Processes of a release on PostgreSQL are replaced one at a time, and can return until the finalization."""
 
 from contextlib import ExitStack
 from itertools import count
 
 import pytest
-from tests.releases.old_sources import SEVENTH, environment_of
+from tests.releases.old_sources import LAST, SEVENTH, environment_of
 from tests.support.cli_output import output_of
 from tests.support.real_nodes import DisposableProcess
 
@@ -14,10 +14,11 @@ from comity.formats.versions import SUPPORTED
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-def test_rolling_deploy_can_be_rolled_back_until_it_is_finalized(tmp_path):
+@pytest.mark.parametrize("release", [pytest.param(SEVENTH, marks=pytest.mark.soak), LAST])
+def test_rolling_deploy_can_be_rolled_back_until_it_is_finalized(release, tmp_path):
     if missing := PostgreSQL.missing_dependency():
         pytest.skip(missing)
-    released, numbers = environment_of(SEVENTH), count(1)
+    released, numbers = environment_of(release), count(1)
 
     def start(environment, databases, awaited="ready node"):
         flags = "--set", f"databases={databases}"

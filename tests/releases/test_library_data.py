@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import msgspec
 import pytest
+from tests.releases.old_sources import RELEASES, SEVENTH
 from tests.releases.stored_data import each_fixture
 from tests.support.ledgers import Ledger
 from tools.fixtures.archive import FIXTURES, manifest_of, unpack
@@ -47,8 +48,9 @@ def test_replicated_objects_keep_every_call_through_a_write_an_upgrade_and_reope
 
 
 @pytest.mark.slow
-def test_replicated_containers_replay_their_calls(tmp_path):
-    stored = unpack(FIXTURES / "ad57317c/library", tmp_path)["containers"]
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index(SEVENTH) :])
+def test_replicated_containers_replay_their_calls(release, tmp_path):
+    stored = unpack(FIXTURES / release / "library", tmp_path)["containers"]
     with comity.open(tmp_path / "store") as store:
         for kind in CONTAINER_CALLS:
             with blocks.ReplicatedObject(kind, store, kind.__name__, create=False) as container:

@@ -20,6 +20,7 @@ from threading import Event, Thread
 import pytest
 import redis
 from tests.releases.old_sources import (
+    EIGHTH,
     FIFTH,
     FIRST,
     FOURTH,
@@ -73,7 +74,9 @@ OBJECT_BLOCKS = {
     *("replicated-values#0", "replicated-values#1"),
 }
 TEST_BLOCKS = ("testing#0", "testing#1")
+ELECTION_BLOCKS = {"coordination#0": "running", "coordination#1": "starting"}
 RUN = {
+    EIGHTH: {*ELECTION_BLOCKS},
     SEVENTH: {*OBJECT_BLOCKS, *TEST_BLOCKS},
     SIXTH: LIBRARY_BLOCKS | CLIENT_BLOCKS,
     FIFTH: {f"building-blocks#{number}" for number in range(10)},
@@ -117,6 +120,10 @@ NOT_RUN = {
         "coordination#0": "runs until it is stopped, in three processes on fixed ports",
         "two-phase-commit#1": "needs sessions of two databases",
         "web-servers#0": "a class that does not use comity",
+    },
+    EIGHTH: {
+        **{f"source-guide#{number}": "a patch to comity's own source" for number in (1, 2)},
+        **{f"frameworks#{number}": "settings of Celery and RQ" for number in range(3)},
     },
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
@@ -525,3 +532,12 @@ def test_block_of_the_seventh_release_prints_what_its_comments_say(name, capsys)
 @pytest.mark.parametrize("name", [TEST_BLOCKS[0], pytest.param(TEST_BLOCKS[1], marks=pytest.mark.soak)])
 def test_block_passes_with_the_fixtures_of_the_plugin(name):
     assert_passes_under_pytest(blocks_of(SEVENTH)[name])
+
+
+# -- the eighth release
+
+
+@pytest.mark.parametrize(("name", "verb"), ELECTION_BLOCKS.items())
+def test_election_block_is_elected_and_does_its_jobs(name, verb, capsys):
+    run_block(EIGHTH, name)
+    assert re.fullmatch(rf"{verb} the jobs with token \d+\n", capsys.readouterr().out)

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.releases.old_sources import RELEASES
+from tests.releases.old_sources import FORMATS, RELEASES
 from tests.releases.stored_data import (
     MANIFESTS,
     TODAY,
@@ -23,7 +23,7 @@ from tools.fixtures.cluster import CLUSTER_NAME
 from tools.fixtures.connections import EmbeddedStore, wait_for
 from tools.fixtures.contents import recorded_gateways
 
-from comity.formats.versions import FIRST, SUPPORTED
+from comity.formats.versions import FIRST, SUPPORTED, WITH_GATEWAYS
 from comity.simulator.settings import decode_case, encode_case
 
 FIRST_SET = {"cluster-killed", "cluster-stopped", "embedded-killed", "embedded-closed", "case"}
@@ -58,7 +58,7 @@ def test_every_archive_has_a_manifest():
         *(
             (
                 each,
-                FULL_SET | {"library"},
+                FULL_SET | {"library"} | ({"gateway-killed"} if FORMATS[each] >= WITH_GATEWAYS else set()),
                 FIRST_MODES | {"byzantine"},
                 ALL_TYPES | {"MBbloom--", "ReJSON-RL"},
             )
