@@ -9,9 +9,10 @@ from tests.support.backup_cluster import MemoryTarget, image_contents
 from tools.fixtures.archive import unpack
 from tools.fixtures.program import extract
 
-from comity.backup.archive import Archive, newest_recovery_point, restorable_spans
+from comity.backup.archive import Archive, restorable_spans
 from comity.backup.format import WHOLE, PackName
 from comity.backup.housekeeping import Housekeeper
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.replay import replay
 from comity.backup.targets import Folder
 from comity.ops.backup_common import archive_at

@@ -10,12 +10,13 @@ from typing import Any
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
-from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.archive import Archive
 from comity.backup.capture import BackupCapture
 from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE, Pack, Packer, PackName
 from comity.backup.image import Image
 from comity.backup.node_client import REPLY_TIMEOUT_S, Exchange, Nodes
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.replay import replay
 from comity.node import Host
 from comity.node.runtime.backup_messages import SESSION_ID_SETTING, JoinBarrier, Progress, Request, encode
@@ -131,7 +132,7 @@ class BackupHarness(Nodes):
         if within_s and not arrived:
             self.cluster.run(1 if owing else max(1, round(1000 * within_s)))
 
-    def wall_ms(self) -> int:
+    def host_ms(self) -> int:
         return self.cluster.wall_ms
 
     def now_s(self) -> float:

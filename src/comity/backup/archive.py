@@ -44,6 +44,7 @@ from comity.backup.format import (
     parse_pack_name,
     superseded,
 )
+from comity.backup.point_order import RECOVERY_POINT_GAP_MS, in_order, log_position
 from comity.backup.request_policy import CONCURRENCY, TransferPool
 from comity.backup.targets import Target
 from comity.formats.versions import SUPPORTED
@@ -71,8 +72,8 @@ PREFETCH_BYTES = 32 << 20
 """The most stored bytes that a reader fetches ahead, unless a single object is larger."""
 CACHED_BUNDLES = 2
 """The number of bundles that are kept in memory for reading single segments."""
-RECOVERY_POINT_GAP_MS = 5000
-"""Recovery points that are at least this far apart are reported as having a gap between them."""
+CACHED_POSITIONS = 1000
+"""The number of recovery points whose log positions are remembered."""
 
 T = TypeVar("T")
 
@@ -138,8 +139,9 @@ class Archive:
         """The bundles that were last seen in the target."""
         self._cached_bundles: dict[BundleName, dict[PackName, bytes]] = {}
         self._bundle_lock = threading.Lock()
-        self._listed_sizes: Mapping[PackName, int] = {}
+        self.last_listing: Mapping[PackName, int] = {}
         """The result of the last `list_packs`."""
+        self._positions: dict[PackName, int | None] = {}
         self._cluster: str | None = None
         """The cluster ID that this process has written into the label."""
         self._label = b""
@@ -294,8 +296,8 @@ class Archive:
         return self._bundles
 
     def list_packs(self) -> dict[PackName, int]:
-        """Return the size in bytes of each backup segment (pack) by name, ordered by backup run and segment
-        number. Raise `BackupError` if the target holds no backup.
+        """Return the size in bytes of each backup segment (pack) by name, from the earliest to the
+        latest. Raise `BackupError` if the target holds no backup.
         """
         found, earlier = self.list_objects()
         # A listing is not atomic: during compaction, it can miss both a segment and its new bundle. That
@@ -326,8 +328,22 @@ class Archive:
             self._raise_if_damaged(self.damaged_bundles)
         for name in superseded(found):
             del found[name]
-        self._listed_sizes = listing = dict(sorted(found.items()))
+        self.last_listing = listing = {name: found[name] for name in in_order(found, self.position_of)}
         return listing
+
+    def position_of(self, name: PackName) -> int | None:
+        """Return the `log_position` of a segment, or None if it is unreadable. Raises `TargetError`."""
+        known = self._positions
+        if name not in known:
+            try:
+                known[name] = log_position(self.read_pack(name))
+            except TargetError:
+                raise
+            except BackupError:
+                return None
+            if len(known) > CACHED_POSITIONS:
+                self._positions = {}
+        return known[name]
 
     def surviving_segments(self, bundle: BundleName, index: Mapping[PackName, int]) -> dict[PackName, int]:
         """Return the part of a bundle's index that lies within its size in the last listing."""
@@ -445,7 +461,7 @@ class Archive:
 
         A segment is decoded only in its turn, because it may then be many times larger.
         """
-        loose, bundles = self._listed_sizes, self.bundle_sizes
+        loose, bundles = self.last_listing, self.bundle_sizes
 
         def size_of(source: PackName | BundleName) -> int:
             return bundles[source] if isinstance(source, BundleName) else loose.get(source, 0)
@@ -556,14 +572,6 @@ class Archive:
         return point.at_ms
 
 
-def newest_recovery_point(names: Iterable[PackName], at_ms: int, *kinds: str) -> PackName | None:
-    """Return the name of the backup segment with the latest recovery point at or before `at_ms`, or None.
-    `kinds` selects complete (`WHOLE`) or incomplete (`PARTIAL`) recovery points.
-    """
-    fitting = (name for name in names if name.kind in kinds and name.at_ms <= at_ms)
-    return max(fitting, key=lambda name: name.at_ms, default=None)
-
-
 def restorable_points(
     names: Iterable[PackName], present: Iterable[tuple[str, int, int]] | None = None
 ) -> set[PackName]:
@@ -591,7 +599,7 @@ def restorable_points(
 
 def restorable_spans(names: Collection[PackName]) -> list[tuple[int, int]]:
     """Return the time ranges, in Unix milliseconds, that complete recovery points cover. `names` are the
-    sorted names of the backup's segments, whose contents are not read.
+    backup's segments `in_order`, whose contents are not read. The last range has the latest point.
     """
     found: list[tuple[int, int]] = []
     restorable, last = restorable_points(names), ("", 0)
@@ -610,19 +618,32 @@ def restorable_spans(names: Collection[PackName]) -> list[tuple[int, int]]:
     return found
 
 
+def oldest_kept_point(
+    names: Sequence[PackName], restorable: Collection[PackName], is_old: Callable[[PackName], bool]
+) -> PackName | None:
+    """Return the point that serves the start of the retention period, or None if no point is that old."""
+    return next((name for name in reversed(names) if name in restorable and is_old(name)), None)
+
+
 def expired_packs(
-    names: Sequence[PackName], horizon_ms: int, run: str, restorable: Collection[PackName] | None = None
+    names: Sequence[PackName],
+    is_old: Callable[[PackName], bool],
+    run: str,
+    restorable: Collection[PackName] | None = None,
 ) -> list[PackName]:
-    """Return the backup segments that can be deleted, because a restore to any time from `horizon_ms` on does
-    not need them. `run` is the ID of the current run of the backup process. `restorable` is the result of
-    `restorable_points`, if `names` are not all segments.
+    """Return the backup segments that no restore to a time within the retention period needs.
+
+    `names` are `in_order`, and `is_old` says whether a recovery point precedes that period. `run` is the ID
+    of the current run. `restorable` is the result of `restorable_points`, if `names` are not all segments.
     """
-    points = restorable_points(names) if restorable is None else restorable
-    oldest = newest_recovery_point(sorted(points), horizon_ms, WHOLE)
+    oldest = oldest_kept_point(names, restorable_points(names) if restorable is None else restorable, is_old)
+    points = [name for name in names if name.kind != DATA]
     firsts: dict[str, int] = {}
-    for name in names:
-        if name == oldest or (name.kind != DATA and (name.at_ms > horizon_ms or oldest is None)):
+    for name in points:
+        if oldest in (None, name) or not is_old(name):
             firsts[name.run] = min(name.first, firsts.get(name.run, name.first))
     # A later run may have replaced this process unnoticed, and still be taking its first snapshots.
-    firsts = {name.run: 0 for name in names if name.run >= run} | firsts
+    ended = {name.run for name in points[: points.index(oldest)]} if oldest else set()
+    firsts = {name.run: 0 for name in names if name.run >= run and name.run not in ended} | firsts
+    firsts.setdefault(run, 0)
     return [name for name in names if name.run not in firsts or name.number < firsts[name.run]]

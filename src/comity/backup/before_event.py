@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Mapping
+from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.archive import Archive
 from comity.backup.event_cut import EventCut
 from comity.backup.format import DATA, PARTIAL, WHOLE, Base, Chunk, Entries, PackName, RestorePoint
 from comity.backup.image import Image
+from comity.backup.point_order import is_step_back, newest_recovery_point
 from comity.backup.replay import ProgressCallback, Replay, read_restore_point
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import destructive_events
@@ -61,11 +63,14 @@ class _Location(NamedTuple):
 def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) -> _Location | None:
     """Find an event in the segments of one backup run."""
     points = [name for name in names if name.kind != DATA]
-    early = [name for name in points if name.at_ms < event.at_ms - SEARCH_MS]
-    late = [name for name in points if name.at_ms > event.at_ms + SEARCH_MS]
-    if not points or points[0] in late or (points[-1] in early):
+    # Between two steps of the clock, the times of the points say nothing.
+    steps = [place for place, pair in enumerate(pairwise(points), 1) if is_step_back(*pair)]
+    head, tail = (points[: steps[0]], points[steps[-1] :]) if steps else (points, points)
+    early = list(takewhile(lambda name: name.at_ms < event.at_ms - SEARCH_MS, head))
+    late = list(takewhile(lambda name: name.at_ms > event.at_ms + SEARCH_MS, reversed(tail)))
+    if len(points) in (len(early), len(late)):
         return None
-    first, last = (early or names)[-1 if early else 0], (late or points)[0 if late else -1]
+    first, last = (early or names)[-1 if early else 0], (late or points)[-1]
     searched = [name for name in names if first.number <= name.number <= last.number]
     token, before, after = event.token.encode(), None, None
     markers, resumed, ends = dict[int, int](), dict[int, int](), dict[int, int]()

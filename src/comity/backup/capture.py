@@ -119,6 +119,7 @@ class BackupCapture:
         self._incarnations: set[tuple[int, int]] = set()
         """The ID and incarnation of each node that took part in the last capture."""
         self._await_nodes_until_s = 0.0
+        self._clock_steps = nodes.clock.steps
 
     def resume(self, logs: Mapping[int, GroupManifest]) -> None:
         """Continue the logs that an earlier process has stored. This must precede the first capture."""
@@ -147,14 +148,14 @@ class BackupCapture:
         }
         fetched = {number: log.position[1] for number, log in self._log_copies.items()}
         request = GetCatalogue(self.session, self._next_catalogue_version, fetched, self.progress())
-        greetings: dict[str, Greeting] = self.nodes.request(
-            same_request(self.nodes.connect_to(addresses), request), Greeting, POLL_TIMEOUT_S
-        )
+        requests, asked_s = same_request(self.nodes.connect_to(addresses), request), self.nodes.now_s()
+        greetings: dict[str, Greeting] = self.nodes.request(requests, Greeting, POLL_TIMEOUT_S)
         lost = self._moved_nodes - {each.node for each in greetings.values()}
         self._node_by_address = {at: node for at, node in self._node_by_address.items() if node not in lost}
         self._node_by_address |= {at: each.node for at, each in greetings.items()}
         ours = {at: each for at, each in greetings.items() if each.run == self.session}
         self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
+        self.nodes.clock.follow([each.wall_ms for each in ours.values() if each.wall_ms], asked_s)
         self.is_check_wanted |= any(each.wants_check for each in ours.values())
         self.run_cancelled = not ours if greetings else self.run_cancelled
         self.wanted_s = self.wanted_s if self.run_cancelled else self.nodes.now_s()
@@ -203,6 +204,7 @@ class BackupCapture:
     def _capture(self) -> bool:
         nodes, present = self.nodes, self.poll_nodes()
         self._note_restarts(present.values())
+        self._note_clock_steps()
         if not present:
             self.last_error = f"no node is available ({nodes.last_error})"
             return nodes.now_s() > self._last_complete_s + PARTIAL_POINT_AFTER_S
@@ -261,6 +263,12 @@ class BackupCapture:
         if notices:
             nodes.request(notices, bool, POLL_TIMEOUT_S)
         return True
+
+    def _note_clock_steps(self) -> None:
+        """Keep a step of the clock out of an idle period, where retention would take it for elapsed time."""
+        if self._clock_steps != self.nodes.clock.steps:
+            self._clock_steps = self.nodes.clock.steps
+            self.packer.end_idle_period()
 
     def _note_restarts(self, greetings: Collection[Greeting]) -> None:
         """Await all nodes and check each log's history, if none has kept running since the last capture."""

@@ -218,6 +218,10 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
     """With a recovery point, the stored size of the earlier segments that it needs, if it is known."""
     previous: str = ""
     """The name of the segment that this one continues, if it is known."""
+    min_position: int = 0
+    """With a recovery point, a log position beyond those that the target had when the process started. It
+    orders the runs of a cluster that has gone back to older disks.
+    """
 
 
 class Packer:
@@ -277,6 +281,9 @@ class Packer:
         self._finish_pack(
             PackName(self.run, self._pack_number, first, moment.at_ms, kind, idle_until_ms), moment
         )
+
+    def end_idle_period(self) -> None:
+        """Store the next recovery point even if no data has changed. This class stores them all."""
 
     def _finish_data_pack(self) -> None:
         # Of two packs with one number, earlier releases restore the one with the greater `first` and `at_ms`.

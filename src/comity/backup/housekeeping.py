@@ -11,17 +11,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, groupby
+from itertools import chain, groupby, pairwise
 
 from comity.backup.archive import (
     Archive,
     expired_packs,
     is_intact,
-    newest_recovery_point,
+    oldest_kept_point,
     restorable_points,
 )
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import DATA, WHOLE, BundleName, PackName, superseded
+from comity.backup.format import DATA, BundleName, PackName, superseded
+from comity.backup.point_ages import latest_times_ms
+from comity.backup.point_order import RECOVERY_POINT_GAP_MS, in_order
 from comity.backup.request_policy import TransferPool
 
 INTERVAL_S = 600
@@ -77,14 +79,17 @@ def _is_worth_bundling(names: Sequence[PackName], bundles: Iterable[BundleName])
 
 def _summarize(names: Sequence[PackName]) -> list[PackName]:
     """Return the few segments of a bundle that decide what has expired: the last one, the first of each
-    continuing process, and the earliest and latest of each series of points that need the same segments.
+    continuing process, the ends of each series of points that need the same segments, and those of each gap.
     """
     starts = {name.at_ms: name for name in reversed(names) if name.kind == DATA and name.at_ms}
     kept = {names[-1], *starts.values()}
-    points = (name for name in names if name.kind != DATA)
-    for _, series in groupby(points, lambda name: (name.first, name.kind)):
-        by_time = sorted(series, key=lambda name: name.at_ms)
-        kept |= {by_time[0], by_time[-1]}
+    points = [name for name in names if name.kind != DATA]
+    for _, group in groupby(points, lambda name: (name.first, name.kind)):
+        series = list(group)
+        kept |= {series[0], series[-1]}
+    for earlier, later in pairwise(points):
+        if not 0 <= later.at_ms - earlier.at_ms <= RECOVERY_POINT_GAP_MS:
+            kept |= {earlier, later}
     return sorted(kept)
 
 
@@ -145,7 +150,7 @@ class Housekeeper:
                 self._small[bundle] = index
 
     def _restorable(
-        self, names: Sequence[PackName], loose: Mapping[PackName, int], horizon_ms: int
+        self, names: Sequence[PackName], loose: Mapping[PackName, int], is_old: Callable[[PackName], bool]
     ) -> set[PackName]:
         """Return the recovery points that retention may rely on.
 
@@ -159,7 +164,7 @@ class Housekeeper:
         while True:
             present = [(name.run, name.number, name.number) for name in loose if sound.get(name, True)]
             points = restorable_points(names, present + bundled)
-            oldest = newest_recovery_point(sorted(points), horizon_ms, WHOLE)
+            oldest = oldest_kept_point(names, points, is_old)
             if oldest is None or any(name.run == self.run for name in points):
                 return points
             numbers = range(oldest.first, oldest.number + 1)
@@ -174,8 +179,13 @@ class Housekeeper:
         loose, bundles = self.archive.list_objects()
         last_expired: dict[str, int] = {}
         known = self._known_segments(loose, bundles)
-        names = sorted(set(known) - superseded(known))
-        for name in expired_packs(names, horizon_ms, self.run, self._restorable(names, loose, horizon_ms)):
+        names = in_order(set(known) - superseded(known), self.archive.position_of)
+        times_ms = latest_times_ms(names, horizon_ms + 1000 * self.keep_s)
+
+        def is_old(point: PackName) -> bool:
+            return times_ms[point] <= horizon_ms
+
+        for name in expired_packs(names, is_old, self.run, self._restorable(names, loose, is_old)):
             last_expired[name.run] = max(name.number, last_expired.get(name.run, 0))
         old_bundles = [each for each in bundles if each.last <= last_expired.get(each.run, 0)]
         old_segments = [each for each in loose if each.number <= last_expired.get(each.run, 0)]

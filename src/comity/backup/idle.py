@@ -116,6 +116,10 @@ class IdleAwarePacker(Packer):
                 self._probe_bytes_since_snapshot += size
         super().add(piece, size)
 
+    def end_idle_period(self) -> None:
+        """Store the next recovery point even if no data has changed."""
+        self._changed = True
+
     def _is_from_probe(self, piece: Entries | KeyedValues) -> bool:
         if isinstance(piece, KeyedValues):
             return all(map(is_probe_key, piece.values))

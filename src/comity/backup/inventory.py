@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from comity.backup.archive import Archive, newest_recovery_point, restorable_points, restorable_spans
+from comity.backup.archive import Archive, restorable_points, restorable_spans
 from comity.backup.errors import format_time
 from comity.backup.format import WHOLE
+from comity.backup.point_order import newest_recovery_point
 from comity.replica import NEVER
 
 READ_BYTES = 256 << 20
@@ -30,20 +31,21 @@ def take_inventory(archive: Archive) -> Inventory:
     """List a backup, and read its newest loose segments. Raises `BackupError`."""
     listing, (loose, _) = archive.list_packs(), archive.list_objects()
     chosen, room_bytes, unread = [], READ_BYTES, 0
-    for name in sorted(loose.keys() & listing.keys(), reverse=True):
+    for name in filter(loose.__contains__, reversed(listing)):
         if loose[name] <= room_bytes:
             chosen.append(name)
             room_bytes -= loose[name]
         else:
             unread += 1
     corrupt = archive.find_corrupt(chosen)
+    unsound = set(corrupt)
     warnings = list(archive.damaged_bundles.values())
     warnings += [f"{archive.url}/{name} is corrupt or missing" for name in corrupt[:MAX_NAMED_SEGMENTS]]
     if unread:
         warnings.append(
             f"{unread:,} segments exist, but were not read; `comity backup verify` reads them all"
         )
-    sound = sorted(listing.keys() - corrupt)
+    sound = [name for name in listing if name not in unsound]
     latest, spans = newest_recovery_point(listing, NEVER, WHOLE), restorable_spans(sound)
     has_latest = latest in restorable_points(sound)
     if latest is not None and not has_latest:

@@ -51,6 +51,14 @@ class Generation(NamedTuple):
     links: tuple[Link, ...] = ()
     spans_ms: tuple[tuple[int, int], ...] = ()
     """The ranges that can be restored."""
+    last_numbers: tuple[tuple[str, int], ...] = ()
+    """The ID of each run, and the number of its last recovery point."""
+
+    def is_ahead_of(self, copy: Generation) -> bool:
+        """Return whether this is a later state of the same backup than `copy`."""
+        theirs = dict(copy.last_numbers)
+        leads = [number - theirs[run] for run, number in self.last_numbers if run in theirs]
+        return sum(leads) > 0 if any(leads) else self.last_ms > copy.last_ms
 
     @property
     def began_ms(self) -> int:
@@ -82,9 +90,10 @@ def read_links(archive: Archive, names: Iterable[str]) -> tuple[Link, ...]:
 def read_generation(archive: Archive) -> Generation:
     """Summarize a backup. Its times are 0 if it has no recovery point. Raises `BackupError`."""
     listing = archive.list_packs()
-    times = [name.at_ms for name in listing if name.kind != DATA] or [0]
+    points = [name for name in listing if name.kind != DATA]
+    times, numbers = [name.at_ms for name in points] or [0], {name.run: name.number for name in points}
     links, spans = read_links(archive, archive.target.sizes()), tuple(restorable_spans(listing))
-    return Generation(archive.url, min(times), max(times), links, spans)
+    return Generation(archive.url, min(times), times[-1], links, spans, tuple(numbers.items()))
 
 
 def latest_among(generations: Collection[Generation], known: str) -> list[Generation]:

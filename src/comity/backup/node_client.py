@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import redis
 
+from comity.backup.clock import ClusterClock
 from comity.node.runtime.backup_messages import (
     Changed,
     Fetched,
@@ -91,6 +92,7 @@ class Nodes(ABC):
         """Why the nodes would reject a new connection. Open ones outlast a change of the password."""
         self._links: defaultdict[str, _Link] = defaultdict(_Link)
         self._sequence = 0
+        self.clock = ClusterClock(self.host_ms, self.now_s)
 
     @abstractmethod
     def _keep_connections(self, addresses: Collection[str]) -> Iterable[str]:
@@ -108,7 +110,11 @@ class Nodes(ABC):
         """Update `login_error` in the background if the catalogue, which has the users, has changed."""
 
     def wall_ms(self) -> int:
-        """Return the Unix time in milliseconds."""
+        """Return the Unix time in milliseconds, by the cluster's clocks if it reports them."""
+        return self.clock.wall_ms()
+
+    def host_ms(self) -> int:
+        """Return the Unix time in milliseconds by this machine's clock."""
         return time.time_ns() // 1_000_000
 
     def now_s(self) -> float:

@@ -45,10 +45,12 @@ def find_continuation(spool: Spool) -> Continuation | None:
     if not spool.upload_queued():
         raise BackupError(spool.last_error)
     listing = archive.list_packs()
-    run = max((name.run for name in listing), default="")
-    point = max((name for name in listing if name.run == run and name.kind != DATA), default=None)
-    if point is None:
+    points = [name for name in listing if name.kind != DATA]
+    if not points:
         return None
+    point, run = points[-1], points[-1].run
+    if any(other > run for other in {name.run for name in listing} - {name.run for name in points}):
+        return None  # A process that had reason to abandon this run was interrupted.
     pack = archive.read_pack(point)
     if pack.format < WITH_CONTINUED_BACKUPS:
         raise BackupError("the last recovery point precedes `comity upgrade finalize`")

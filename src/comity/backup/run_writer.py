@@ -8,15 +8,18 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from comity.backup.format import Pack, PackName
+from comity.backup.point_order import log_position
 from comity.backup.spool import Spool
-from comity.formats.versions import WITH_CONTINUED_BACKUPS
+from comity.formats.versions import WITH_CONTINUED_BACKUPS, WITH_ORDERED_BACKUP_RUNS
 
 
 class RunWriter:
-    """Passes the consecutive segments of one run to the spool."""
+    """Passes the consecutive segments of one run to the spool. For `min_position`, see `Pack`."""
 
-    def __init__(self, spool: Spool) -> None:
-        self._spool = spool
+    def __init__(self, spool: Spool, min_position: int = 0) -> None:
+        self._spool, self.min_position = spool, min_position
+        self.last_position = 0
+        """The highest log position of a recovery point so far."""
         self._sizes: deque[int] = deque()
         """The stored sizes of the latest segments, from the first that the last recovery point needs."""
         self._total_bytes = 0
@@ -38,4 +41,7 @@ class RunWriter:
             pack = replace(pack, previous=self._previous)
             if pack.moment is not None:
                 pack = replace(pack, cluster=self._spool.archive.cluster, earlier_bytes=self._total_bytes)
+        if pack.moment is not None and pack.format >= WITH_ORDERED_BACKUP_RUNS:
+            pack = replace(pack, min_position=self.min_position)
+        self.last_position = max(self.last_position, log_position(pack) or 0)
         self.count({name: self._spool.add(name, pack)})

@@ -16,6 +16,7 @@ from comity.backup.format import DATA, PACK_BYTES, Pack, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.idle import IdleAwarePacker
 from comity.backup.node_client import Nodes
+from comity.backup.point_order import following_run, next_position
 from comity.backup.resume import Continuation, find_continuation
 from comity.backup.run_writer import RunWriter
 from comity.backup.snapshot_schedule import SnapshotSchedule
@@ -92,20 +93,11 @@ class Service:
         key_problem: Callable[[], str] = str,
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
-        self._writer = RunWriter(spool)
-        self.packer = IdleAwarePacker(run, self._store, skips=not plan.for_standby)
-        self.capture = BackupCapture(nodes, seeds, self.packer, self.progress)
-        self.capture.transfer.rate = plan.rate
-        self.capture.transfer.is_blocked = lambda: (
-            self.stopping or spool.full or spool.pending_bytes >= PACK_BYTES
-        )
-        self.capture.must_pause = lambda: spool.full or self._is_out_of_time()
+        self._seeds, self._session = seeds, run
+        self._begin_run(run)
         self._stop_by_s = 0.0
         self._unread: list[PackName] = []
         self.stopping: bool = False
-        self._snapshots = SnapshotSchedule(
-            plan.snapshot_s, plan.keep_s, time.monotonic(), spool.path / COST_FILE
-        )
         self._current: tuple[int, int] = (0, 0)
         """The time of the newest uploaded complete recovery point, and until when it was current."""
         self._earlier = earlier or Progress()
@@ -116,9 +108,38 @@ class Service:
         )
         self._check_now, self._ended = threading.Event(), threading.Event()
 
+    def _begin_run(self, run: str, min_position: int = 0) -> None:
+        spool, plan = self.spool, self.plan
+        self._writer = RunWriter(spool, min_position)
+        self.packer = IdleAwarePacker(run, self._store, skips=not plan.for_standby)
+        self.capture = BackupCapture(self.nodes, self._seeds, self.packer, self.progress)
+        self.capture.session = self._session
+        self.capture.transfer.rate = plan.rate
+        self.capture.transfer.is_blocked = lambda: (
+            self.stopping or spool.full or spool.pending_bytes >= PACK_BYTES
+        )
+        self.capture.must_pause = lambda: spool.full or self._is_out_of_time()
+        self._snapshots = SnapshotSchedule(
+            plan.snapshot_s, plan.keep_s, time.monotonic(), spool.path / COST_FILE
+        )
+
+    def _leave_run_from_the_future(self) -> None:
+        """Begin a new run if the clock has gone back to before this process continued the present one, whose
+        points could no longer have their true times.
+        """
+        if (ahead_s := (self.packer.resumed_ms - self.nodes.wall_ms()) / 1000) <= HANDOVER_S:
+            return
+        self.report(f"copying all data again: the clock has gone back by over {ahead_s:,.0f} s")
+        self.capture.transfer.is_blocked = lambda: True
+        self.packer.close()
+        position = max(self._writer.min_position, self._writer.last_position) + 1
+        self._begin_run(following_run(max(self.packer.run, self._session)), position)
+        self._watch.follow(self.packer.run)
+
     def _store(self, name: PackName, pack: Pack) -> None:
-        self._snapshots.note(name, pack)
-        self._writer.write(name, pack)
+        if name.run == self.packer.run:  # A late reply may still fill a segment of an abandoned run.
+            self._snapshots.note(name, pack)
+            self._writer.write(name, pack)
 
     def progress(self) -> Progress:
         """Return the backup's current status."""
@@ -133,7 +154,7 @@ class Service:
             target=spool.archive.url[:MAX_TEXT_LENGTH],
             process=f"{os.getpid()} on {socket.gethostname()}",
             newest_ms=newest_ms,
-            age_ms=max(0, self.nodes.wall_ms() - newest_ms),
+            age_ms=abs(self.nodes.wall_ms() - newest_ms),  # A point from the future is not a current one.
             waiting_bytes=spool.pending_bytes,
             trouble=(full + trouble)[:MAX_TEXT_LENGTH],
             warning=taker.warning[:MAX_TEXT_LENGTH],
@@ -169,6 +190,7 @@ class Service:
         self._continue(self._find_continuation())
 
     def _find_continuation(self) -> Continuation | None:
+        archive = self.spool.archive
         try:
             if self.verifications.record.error or self._earlier.refuted:
                 raise BackupError("the last test restore failed")
@@ -176,10 +198,16 @@ class Service:
         except BackupError as error:
             self.report(f"copying all data again: {error}")
             return None
+        finally:
+            with suppress(BackupError):
+                self._writer.min_position = next_position(
+                    archive.last_listing or archive.list_packs(), archive.position_of
+                )
 
     def _continue(self, found: Continuation | None) -> None:
         if found is None:
             return
+        self.capture.poll_nodes()  # They tell the time.
         # Readers tell the segments of two processes apart by their times, which are rounded up.
         ahead_s = (max(name.at_ms for name in found.sizes) + 1 - self.nodes.wall_ms()) / 1000
         if ahead_s > HANDOVER_S:
@@ -235,6 +263,8 @@ class Service:
             while not self._must_exit():
                 if taker.packer.run in spool.broken_runs:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
+                self._leave_run_from_the_future()
+                taker = self.capture
                 due_s = time.monotonic() + 1 - (self.nodes.wall_ms() + CAPTURE_LEAD_MS) % 1000 / 1000
                 taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
                 if taker.is_check_wanted:
@@ -293,6 +323,7 @@ class Service:
         usual_s, retry_s = housekeeper.interval_s, CLEANUP_RETRY_S
         while not self._ended.wait(min(retry_s, usual_s) if self._cleanup_error else usual_s):
             retry_s = min(2 * retry_s, usual_s) if self._cleanup_error else CLEANUP_RETRY_S
+            housekeeper.run = self.packer.run
             compact = self.packer.allows_bundles_and_idle_periods
             self._cleanup_error = housekeeper.run_once(self.nodes.wall_ms(), compact=compact)
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from comity.backup.archive import Archive, newest_recovery_point, restorable_points
+from comity.backup.archive import Archive, restorable_points
 from comity.backup.errors import BackupError, TargetError, format_time
 from comity.backup.format import DATA, WHOLE, BundleName, PackName, parse_pack_name, superseded
 from comity.backup.node_client import Nodes
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.request_policy import FIRST_NOTICE_S
 from comity.units import HOUR_S
 
@@ -58,12 +59,16 @@ class TargetWatch:
         """Why no recovery point can be restored, however new it is."""
         self._earlier_damage, self._next_earlier_check_s = "", -math.inf
         self._notice, self._notice_until_s = "", 0.0
-        self.resumed_ms = 0
-        """The latest time at which a process was seen to have continued the run, or 0."""
+        self._resumed_ms: dict[str, int] = {}
 
     def follow(self, run: str) -> None:
-        """Watch another run. This must precede the first check."""
-        self._run = run
+        """Watch another run."""
+        self._run, self._lost = run, (0, "")
+
+    @property
+    def resumed_ms(self) -> int:
+        """The latest time at which a process was seen to have continued the run, or 0."""
+        return self._resumed_ms.get(self._run, 0)
 
     @property
     def last_lost_number(self) -> int:
@@ -130,8 +135,10 @@ class TargetWatch:
         # Some stores list a new object late.
         while lost and len(archive.target.get(str(lost[-1])) or b"") == stored[lost[-1]]:
             lost.pop()
-        of_run = [pack for text in listed if (pack := parse_pack_name(text)) and pack.run == self._run]
-        self.resumed_ms = max([self.resumed_ms, *(name.at_ms for name in of_run if name.kind == DATA)])
+        run = self._run
+        of_run = [pack for text in listed if (pack := parse_pack_name(text)) and pack.run == run]
+        starts_ms = [name.at_ms for name in of_run if name.kind == DATA]
+        self._resumed_ms[run] = max([self._resumed_ms.get(run, 0), *starts_ms])
         lost += sorted(superseded(of_run))  # Another process still writes to the run.
         loss, needed = "", []
         if lost := [name for name in lost if name in archive.stored_sizes]:

@@ -7,13 +7,14 @@ import os
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 
-from comity.backup.archive import Archive, ephemeral_cipher, newest_recovery_point, restorable_spans
+from comity.backup.archive import Archive, ephemeral_cipher, restorable_spans
 from comity.backup.errors import BackupError, format_time
 from comity.backup.format import PARTIAL, WHOLE, PackName
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.replay import ProgressCallback
 from comity.backup.targets import target_at
 from comity.node.clients.audit import ADMINISTRATION
@@ -36,27 +37,28 @@ def archive_at(place: str, key: str) -> Archive:
     return Archive(target_at(place), load_master_key(key) if key else b"")
 
 
-def parse_time_ms(at: str) -> int:
+def parse_time_ms(at: str, listing: Callable[[], Iterable[PackName]] = tuple) -> int:
     """Parse the value of --at (UTC by default) and return Unix milliseconds. Reject a time more than a minute
-    in the future.
+    in the future, unless the backup whose segments `listing` returns has such a recovery point.
     """
     now_ms = time.time_ns() // 1_000_000
     try:
         at_ms = times.parse_time_ms(at, now_ms)
     except InvalidValueError as error:
         raise BackupError(error.about("--at")) from None
-    if at_ms > now_ms + 60_000:
-        raise BackupError(
-            f"--at {at!r} is in the future; times are in UTC, and it is now {format_time(now_ms)}"
-        )
-    return at_ms
+    with suppress(BackupError):
+        if at_ms <= now_ms + 60_000 or any(
+            at_ms <= max(each.at_ms, each.idle_until_ms) for each in listing()
+        ):
+            return at_ms
+    raise BackupError(f"--at {at!r} is in the future; times are in UTC, and it is now {format_time(now_ms)}")
 
 
 def choose_recovery_point(listing: Mapping[PackName, int], at: str) -> PackName:
     """Return the name of the backup segment with the latest recovery point, complete or partial, at or before
     the time `at`. If `at` is empty, use the latest complete one. Raise `BackupError` if there is none.
     """
-    return recovery_point_before(listing, parse_time_ms(at) if at else None)
+    return recovery_point_before(listing, parse_time_ms(at, listing.keys) if at else None)
 
 
 def recovery_point_before(listing: Mapping[PackName, int], at_ms: int | None) -> PackName:
@@ -71,7 +73,7 @@ def recovery_point_before(listing: Mapping[PackName, int], at_ms: int | None) ->
     if known := restorable_spans(listing):
         at = "now" if at_ms is None else format_time(at_ms)
         raise BackupError(
-            f"no recovery point at or before {at}; the earliest is {format_time(known[0][0])} UTC"
+            f"no recovery point at or before {at}; the earliest is {format_time(min(known)[0])} UTC"
         )
     raise BackupError(
         "the backup has no complete recovery point yet; run `comity backup status` for the cause"

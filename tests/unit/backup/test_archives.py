@@ -76,7 +76,7 @@ def test_archive_rejects_a_wrong_key_and_another_cluster() -> None:
 
 def test_retention_keeps_the_last_complete_recovery_point() -> None:
     names = [PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 1, 20, WHOLE), PackName("c", 1, 1, 30, PARTIAL)]
-    assert expired_packs(names, 1000, "c") == names[:1]
+    assert expired_packs(names, lambda _: True, "c") == names[:1]
 
 
 def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> None:
@@ -98,7 +98,9 @@ def test_spool_keeps_undelivered_segments_across_a_restart(tmp_path: Path) -> No
 
 
 def test_retention_by_a_replaced_process_keeps_the_first_snapshots_of_its_successor() -> None:
-    assert not expired_packs([PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], 5, "a")
+    assert not expired_packs(
+        [PackName("a", 1, 1, 10, WHOLE), PackName("b", 1, 0, 0, DATA)], lambda _: False, "a"
+    )
 
 
 @pytest.mark.parametrize(("limit_bytes", "most_ahead"), [(1, 1), (35_000, 3), (1 << 20, CONCURRENCY)])

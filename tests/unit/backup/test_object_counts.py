@@ -71,7 +71,9 @@ def test_retention_of_bundles_keeps_what_it_would_keep_of_segments(monkeypatch: 
         backup.run(1, WRITE)
         kept = backup.archive.list_packs().keys()
         every |= kept
-        wanted = every - set(expired_packs(sorted(every), backup.now_ms - 60_000, "run"))
+        wanted = every - set(
+            expired_packs(sorted(every), lambda name: name.at_ms <= backup.now_ms - 60_000, "run")
+        )
         assert wanted <= kept
         assert len(kept - wanted) < 7
     assert len(kept) < 100 < len(every)

@@ -246,7 +246,12 @@ def test_retention_keeps_every_recovery_point_since_the_horizon() -> None:
         if number % 3 == 0:
             backup.taker.request_snapshots()
     backup.shelf.delete(
-        [str(name) for name in expired_packs(list(backup.archive.list_packs()), names[6].at_ms + 1, "run")]
+        [
+            str(name)
+            for name in expired_packs(
+                list(backup.archive.list_packs()), lambda name: name.at_ms <= names[6].at_ms + 1, "run"
+            )
+        ]
     )
     assert [image_contents(backup.image(name)) for name in names[6:]] == [
         {b"a": b"%d" % n, b"p:old": b"1"} for n in (6, 7, 8)

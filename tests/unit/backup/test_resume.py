@@ -13,10 +13,11 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup import before_event, capture, housekeeping, resume
-from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.archive import Archive
 from comity.backup.errors import DamageError, OutageError
 from comity.backup.format import DATA, WHOLE, Pack
 from comity.backup.log_copy import LogCopy
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.service import Service
 from comity.backup.spool import Spool
 from comity.formats.versions import FIRST, Formats

@@ -15,7 +15,8 @@ from comity.formats.versions import SUPPORTED
 
 
 def name_of(run, number, kind=WHOLE, idle_until_ms=0):
-    return PackName(run, number, 1, 0 if kind == DATA else number, kind, idle_until_ms)
+    at_ms = 0 if kind == DATA else 100 * "abc".index(run) + number
+    return PackName(run, number, 1, at_ms, kind, idle_until_ms)
 
 
 def pack_of(name):

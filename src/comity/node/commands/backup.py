@@ -305,6 +305,7 @@ class BackupCommands(Commands):
             tuple(self.control.catalogue.directories.values()) if request.run == EXPORT_RUN else None,
             tuple(log.number for log in self.router.log_replicas() if log.is_leader),
             wants_check,
+            0 if context.clock_unchecked else context.wall_ms,
         )
 
     def describe_groups(self) -> dict[int, Group]:

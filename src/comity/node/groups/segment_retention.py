@@ -16,7 +16,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.storage.kept_segments import KeepLimits
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER
-from comity.units import SECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 KEEP_MS = 5 * 60_000
 """How long a segment is kept while all readers are up to date, unless the segments outgrow the data."""
@@ -30,6 +30,8 @@ BACKUP_LAG_MS = 10_000
 """A backup is behind if its newest recovery point is older than this."""
 BACKUP_MARGIN_MS = 15_000
 """With a backup, younger segments may outgrow the data, since its absence would not have been noticed yet."""
+CLOCK_STEP_MS = 5000
+"""The wall clock has been set if it has moved further than this against the monotonic clock."""
 
 
 class Readers(NamedTuple):
@@ -58,6 +60,20 @@ class SegmentRetention:
     wal: WriteAheadLog
     readers: Callable[[], Readers]
     _hold_until_ns: int = 0
+    _clock_base_ms: int | None = None
+    _clock_step_ms: int | None = None
+    """The monotonic time of the wall clock's last step."""
+
+    def _is_age_known(self, age_ms: int) -> bool:
+        """Return whether a segment that seems this old really is. One from before a step may be younger."""
+        step_ms = self._clock_step_ms
+        return step_ms is None or self.context.now_ns // MILLISECOND_NS - step_ms >= age_ms
+
+    def _note_clock_step(self) -> None:
+        now_ms = self.context.now_ns // MILLISECOND_NS
+        before_ms, self._clock_base_ms = self._clock_base_ms, self.context.wall_ms - now_ms
+        if before_ms is not None and abs(self._clock_base_ms - before_ms) > CLOCK_STEP_MS:
+            self._clock_step_ms = now_ms
 
     def update(self, groups: Iterable[Replica], room_bytes: int) -> None:
         """Fit the limits to the readers, the data and `room_bytes` of disk space. This deletes no file."""
@@ -74,11 +90,14 @@ class SegmentRetention:
             self._hold_until_ns = now_ns + GRACE_NS
         holds = is_awaited or now_ns < self._hold_until_ns
         first_used = min((backlog.runs[0].segment for _, backlog in pairs if backlog.runs), default=NEVER)
+        self._note_clock_step()
+        max_age_ms = TRANSFER_HOLD_MS if is_sending else HOLD_MS if holds else KEEP_MS
+        min_age_ms = BACKUP_MARGIN_MS if readers.backup else 0
         kept.limits = KeepLimits(
             now_ms=self.context.wall_ms,
             max_bytes=room_bytes if is_sending or readers.exist else 0,
-            max_age_ms=TRANSFER_HOLD_MS if is_sending else HOLD_MS if holds else KEEP_MS,
+            max_age_ms=max_age_ms if self._is_age_known(max_age_ms) else NEVER,
             useful_bytes=NEVER if holds else sum(group.machine.context.weight for group, _ in pairs),
-            min_age_ms=BACKUP_MARGIN_MS if readers.backup else 0,
+            min_age_ms=min_age_ms if self._is_age_known(min_age_ms) else NEVER,
             first_sequence=0 if self.wal.untaken_groups() else first_used,  # They have yet to start.
         )

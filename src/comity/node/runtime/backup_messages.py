@@ -147,6 +147,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The groups whose logs this node leads. Releases before format 11 omit and ignore it."""
     wants_check: bool = False
     """Whether the node has received `CHECK_TARGET` since its last response."""
+    wall_ms: int = 0
+    """The node's corrected Unix time, or 0 until it has checked its clock. Releases before 0.7 omit it."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):

@@ -45,6 +45,8 @@ def addresses_in(found: Found) -> set[str]:
 
 def time_and_age(at_ms: int, now_s: float) -> str:
     """Return a text such as "2026-12-17 10:31:05.000 UTC (3 days ago)"."""
+    if at_ms / 1000 > now_s + 60:
+        return f"{format_time(at_ms)} UTC (in the future, so a clock is wrong)"
     age_s = max(0, int(now_s - at_ms / 1000))
     units = (("days", 86_400), ("hours", 3600), ("minutes", 60))
     age = next((f"{age_s // size:,} {unit}" for unit, size in units if age_s >= 2 * size), f"{age_s} s")
@@ -96,7 +98,7 @@ def _summarize(archive: Archive, host: Host) -> Found:
 def _newer(first: Found | None, second: Found) -> Found:
     """Return the newer copy of a backup, with the links of both."""
     copies = [first, second] if first else [second]
-    best = max(copies, key=lambda each: each.generation.last_ms)
+    best = first if first and not second.generation.is_ahead_of(first.generation) else second
     links = tuple(link for each in copies for link in each.generation.links)
     return best._replace(generation=best.generation._replace(links=links))
 

@@ -307,4 +307,9 @@ def recovery_point_ms(situation: Situation, request: Request, start: Start, sour
     spans_ms = listed_ms if seen.spans_ms is None else seen.spans_ms
     if spans_ms is None or (request.partial and at_ms):
         return at_ms
-    return choose_time_ms(start.source, spans_ms, at_ms)
+    chosen_ms = choose_time_ms(start.source, spans_ms, at_ms)
+    # A listing lacks the log positions that order several runs, so the restore itself must find the latest.
+    is_unordered = seen.spans_ms is None and start.found and len(start.found.generation.last_numbers) > 1
+    return (
+        None if is_unordered and (at_ms is None or all(last < at_ms for _, last in spans_ms)) else chosen_ms
+    )

@@ -99,14 +99,18 @@ def find_source(deployment: Deployment, url: str, options: str, programs: dict[H
 
 
 def choose_time_ms(url: str, spans_ms: Sequence[tuple[int, int]], at_ms: int | None) -> int:
-    """Return the latest time up to `at_ms` that the backup covers completely. Raises `CommandError`."""
+    """Return the latest time up to `at_ms` that the backup covers completely. Without a time, or
+    for one after all spans, return the end of the last span. Raises `CommandError`.
+    """
     if not spans_ms:
         refuse(f"{url} has no complete recovery point; name another backup with --from")
-    covered = [min(last, at_ms or last) for first, last in spans_ms if first <= (at_ms or last)]
+    if not at_ms or all(last <= at_ms for _, last in spans_ms):
+        return spans_ms[-1][1]
+    covered = [min(last, at_ms) for first, last in spans_ms if first <= at_ms]
     if not covered:
         refuse(
-            f"the recovery points of {url} begin at {format_time(spans_ms[0][0])} UTC; choose a later --at, "
-            "or name an earlier backup with --from"
+            f"the recovery points of {url} begin at {format_time(min(spans_ms)[0])} UTC; choose a later "
+            "--at, or name an earlier backup with --from"
         )
     return max(covered)
 

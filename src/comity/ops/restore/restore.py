@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from comity.backup.archive import RECOVERY_POINT_GAP_MS, Archive, newest_recovery_point
+from comity.backup.archive import Archive
 from comity.backup.bootstrap import bootstrap_cluster
 from comity.backup.errors import BackupError, format_time
 from comity.backup.format import PARTIAL, WHOLE, PackName, RestorePoint
@@ -17,6 +18,7 @@ from comity.backup.idle import IDLE_POINT_INTERVAL_MS
 from comity.backup.image import Image
 from comity.backup.lineage import successor_warnings
 from comity.backup.node_tables import node_tables
+from comity.backup.point_order import RECOVERY_POINT_GAP_MS, is_step_back, newest_recovery_point
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.restore_online import source_keyspaces
 from comity.formats.keyspace_names import is_database_keyspace
@@ -93,8 +95,8 @@ class RestoreResult(NamedTuple):
 def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
     """Replay the backup up to the requested recovery point and write it to the destination."""
     data, target = request.data, LiveTarget(request.url, request.new_name, request.new_database)
-    at_ms = parse_time_ms(request.at) if request.at else None  # Once, because the time may be relative.
     archive = archive_at(request.backup_url, request.encryption_key)
+    at_ms = parse_time_ms(request.at, archive.list_packs) if request.at else None  # It may be relative.
     # The cluster is asked first, so that the listing has every segment that its answer covers.
     running_ms = _running_backup_ms(request.url, archive) if data is None and at_ms is not None else 0
     listing = archive.list_packs()
@@ -127,7 +129,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         if data is not None:
             notes += _cluster_notes(image, request, encrypted=bool(data_key))
         if at_ms is not None:
-            notes += gap_notes(archive, listing, segment, at_ms, running_ms)
+            notes += gap_notes(archive, listing, segment, at_ms, running_ms) + clock_notes(listing, at_ms)
         notes += [f"{error}; its recovery points were left out" for error in archive.damaged_bundles.values()]
         notes += successor_warnings(archive)
         if data is None:
@@ -185,6 +187,16 @@ def gap_notes(
     if is_last and gap_ms <= IDLE_POINT_INTERVAL_MS:
         note += "; the cluster was idle, or the backup had stopped"
     return [note]
+
+
+def clock_notes(listing: Mapping[PackName, int], at_ms: int) -> list[str]:
+    """Warn if the backup's clock was set back across the requested time."""
+    return [
+        f"the backup's clock went back from {format_time(earlier.at_ms)} to {format_time(later.at_ms)} UTC, "
+        "so --at is ambiguous; check the restored data"
+        for earlier, later in pairwise(name for name in listing if name.kind in (WHOLE, PARTIAL))
+        if is_step_back(earlier, later) and later.at_ms <= at_ms <= earlier.at_ms
+    ]
 
 
 def _source_keyspace(image: Image, request: RestoreRequest) -> str:

@@ -1,9 +1,11 @@
 """Each limit on the kept segments deletes the oldest ones, and no more than it must."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from comity.formats.wal import first_sequence, segment_name
-from comity.node.groups.segment_retention import BACKUP_LAG_MS, Readers
+from comity.node.groups.segment_retention import BACKUP_LAG_MS, HOLD_MS, Readers, SegmentRetention
 from comity.node.runtime.backup_messages import Progress
 from comity.node.storage import kept_segments
 from comity.node.storage.kept_segments import KeepLimits, KeptSegments, MemorySegmentStore
@@ -43,6 +45,17 @@ def test_new_segment_displaces_those_beyond_a_limit(kept, limits, oldest):
     kept.limits = AMPLE._replace(**limits)
     assert kept.offer(segment_name(5)) == (oldest <= 5)
     assert (on_disk(kept), kept.deleted_before) == (list(range(oldest, 6)), oldest)
+
+
+@pytest.mark.parametrize("step_ms", [-3 * HOLD_MS, 3 * HOLD_MS])
+def test_step_of_the_clock_does_not_age_the_segments(kept, step_ms):
+    context = Mock(now_ns=0, wall_ms=5)
+    retention = SegmentRetention(context, Mock(kept=kept), lambda: Readers(exist=True, is_server_away=True))
+    retention.update([], 99)
+    for passed_ms, expired in ((0, 0), (HOLD_MS - 10, 0), (HOLD_MS, 4)):
+        context.now_ns, context.wall_ms = passed_ms * 1_000_000, 5 + step_ms + passed_ms
+        retention.update([], 99)
+        assert len(kept.excess()) == expired
 
 
 def test_missing_segment_takes_the_earlier_ones_with_it(kept):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError, TargetError
 from comity.backup.format import WHOLE, BundleName, PackName, superseded
+from comity.backup.point_order import in_order, newest_recovery_point
 from comity.backup.request_policy import TransferPool
 from comity.ops.follow.segments.inbox import Inbox
 from comity.replica import NEVER
@@ -56,8 +57,11 @@ class TargetOrigin:
         late = superseded([*listed, *filter(None, [self._received])])
         if self._received in late:
             self._received, self._delivered, self._run_suffix = None, None, self._run_suffix + "_"
-        newest, last = _newest(name for name in listed if name not in late), self._delivered
-        if newest is None or (last is not None and _newest([last, newest]) == last):
+        last, points = self._delivered, [name for name in listed if name not in late]
+        if last is not None and any(name.run == last.run for name in points):
+            points.append(last)  # The listing may have missed it.
+        newest = self._newest(points)
+        if newest is None or newest == last:
             silence = NO_NEW_POINTS if time.monotonic() > self._delivered_s + SILENCE_S else ""
             self.problem = silence if last else "the backup has no complete recovery point yet"
             return
@@ -82,6 +86,9 @@ class TargetOrigin:
         inbox.deliver(newest._replace(run=newest.run + self._run_suffix), pack.moment)
         self._delivered, self._delivered_s, self.problem = newest, time.monotonic(), ""
 
+    def _newest(self, names: Iterable[PackName]) -> PackName | None:
+        return newest_recovery_point(in_order(names, self._archive.position_of), NEVER, WHOLE)
+
     def _newest_bundled(self, bundles: Sequence[BundleName]) -> list[PackName]:
         """Return the last complete recovery point that each run has in a bundle, reading few indexes."""
         known, self._newest_in_bundle = self._newest_in_bundle, {}
@@ -90,7 +97,7 @@ class TargetOrigin:
             if bundle.run in found:
                 continue
             try:
-                name = known[bundle] if bundle in known else _newest(self._archive.read_index(bundle))
+                name = known[bundle] if bundle in known else self._newest(self._archive.read_index(bundle))
             except DamageError:  # It is reported if a recovery point needs the bundle.
                 continue
             self._newest_in_bundle[bundle] = name
@@ -110,9 +117,3 @@ class TargetOrigin:
     def close(self) -> None:
         """Abandon a download that is under way."""
         self._is_closed = True
-
-
-def _newest(names: Iterable[PackName]) -> PackName | None:
-    """Return the latest complete recovery point. Within a run numbers decide: a clock may step back."""
-    last_of_run = {name.run: name for name in sorted(names) if name.kind == WHOLE}
-    return newest_recovery_point(last_of_run.values(), NEVER, WHOLE)
