@@ -11,6 +11,7 @@ import zipfile
 from subprocess import CompletedProcess
 
 from tests.deployments import truth as checks
+from tests.deployments.load import Load
 from tests.deployments.machines import BACKUP, NODE, certificate_in, comity
 from tests.deployments.site import Killed, Site
 from tests.deployments.truth import Gateway, Truth, call, check_keys, check_verdict, url_of
@@ -18,7 +19,7 @@ from tests.deployments.truth import Gateway, Truth, call, check_keys, check_verd
 from comity.ops.deploy.host import HostUnreachableError
 from comity.ops.deploy.programs import Release
 from comity.ops.hosts import backup
-from comity.ops.hosts.layout import NODE_SERVICE
+from comity.ops.hosts.layout import BACKUP_SERVICE, NODE_SERVICE
 from comity.ops.hosts.nodes import all_hosts
 from comity.server.pki_dir import PkiDirectory
 from comity.version import __version__
@@ -115,7 +116,8 @@ class Life:
         print(f"{text.replace(str(self.root), '')}exit code {done.returncode}")
         for address, process in gateways.items():
             is_announced = re.search(rf"(?m)^warning: gateway \d+ on {address} ", done.stdout)
-            assert process.is_alive or is_announced or words[0] == "uninstall", f"silent restart: {address}"
+            is_excused = words[0] == "uninstall" or done.returncode == -9  # A killed task's output is lost.
+            assert process.is_alive or is_announced or is_excused, f"silent restart: {address}"
         time.sleep(1)
         return done
 
@@ -410,7 +412,10 @@ class Life:
             if not gateway.is_managed:
                 self._reinstall_worker(address)
             self._install_gateway(address, has_own_key=gateway.has_own_key or not gateway.is_managed)
-        if any(self.machines[each].selected != self.truth.program for each in self.truth.gateways):
+        self._upgrade_returned_gateways()
+
+    def _upgrade_returned_gateways(self):
+        if any(self.machines[each].selected != self.truth.program for each in self._managed_hosts()):
             self.task("upgrade", self.wheel)
 
     def _take_out_gateway(self, address, task, *words):
@@ -484,6 +489,85 @@ class Life:
         before = [self.network.nodes[each] for each in self._managed_hosts()]
         self.task("restart")
         assert not any(each.is_alive for each in before), "false success: restart"
+
+    def _stop_under_load(self):
+        """Stop the cluster while a client writes at each node. The backup must have what they were told."""
+        truth, load = self.truth, Load(self.network, self.numbers)
+        managed = self._managed_hosts()
+        with load.running():
+            self.task("stop")
+        truth.keys |= load.acknowledged
+        assert not any(self.machines[each].is_active(NODE) for each in managed), "false success: stop"
+        assert not checks.running_backups(self.machines), "false success: stop"
+        return load
+
+    def _start_after(self, load):
+        truth = self.truth
+        self.task("start")
+        truth.keys |= load.unanswered & set(call(truth.hosts, "KEYS", "key-*"))
+        for address, gateway in truth.gateways.items():
+            has_data = any(self.machines[address].path(NODE_SERVICE.data).glob("*"))
+            gateway.is_running |= gateway.is_managed and has_data and address not in self.site.switched_off
+        self._upgrade_returned_gateways()
+
+    @step
+    def stop_and_start(self):
+        load = self._stop_under_load()
+        for address in self.random.sample(self.truth.hosts, self.random.randrange(len(self.truth.hosts) + 1)):
+            self.machines[address].power_off()
+            self.machines[address].boot()
+            self.truth.is_backup_wanted |= BACKUP in self.machines[address].enabled
+        time.sleep(6)
+        if self.random.random() < 0.5:
+            self.task("stop")
+        self._start_after(load)
+        self.task("start")
+
+    @step
+    def stop_and_lose_all_data(self):
+        load, truth = self._stop_under_load(), self.truth
+        truth.backed_up_keys |= load.acknowledged
+        self._lose_data([self.machines[each] for each in truth.hosts], wipes=False)
+        self.failing_task("start")
+        self._restore(names_hosts=False)
+        truth.keys |= load.unanswered & set(call(truth.hosts, "KEYS", "key-*"))
+
+    @step
+    def stop_and_start_without_a_host(self):
+        absent = self.random.choice(
+            [at for at in self.truth.hosts if not self.machines[at].is_active(BACKUP)]
+        )
+        self.site.switched_off.add(absent)
+        before = self._services()
+        self.failing_task("stop")  # Its node still runs.
+        assert before == self._services(), "late refusal: stop"
+        self.machines[absent].power_off()
+        time.sleep(3)
+        load = self._stop_under_load()
+        self.failing_task("start")
+        assert load.acknowledged <= set(call(self.truth.hosts, "KEYS", "key-*")), "wrong data: start"
+        self.site.switched_off.remove(absent)
+        self._start_after(load)
+
+    @step
+    def stop_and_start_as_a_standby(self):
+        call(self.truth.hosts, "COMITY.WRITES", "CLAIM", "token", primary := f"primary-{next(self.numbers)}")
+        self.task("stop")
+        self._start_after(Load(self.network, self.numbers))
+        assert primary in call(self.truth.hosts, "COMITY.WRITES", "STATUS"), "no standby any more"
+        call(self.truth.hosts, "COMITY.WRITES", "PROMOTE")
+
+    @step
+    def stop_with_a_broken_backup(self):
+        (machine,) = (each for each in self.machines.values() if each.is_active(BACKUP))
+        machine.stop(BACKUP)
+        unit = machine.path(BACKUP_SERVICE.unit)
+        hidden = unit.rename(unit.with_suffix(".aside"))
+        self.failing_task("stop")
+        call(self.truth.hosts, "DEL", "no-such-key")
+        hidden.rename(unit)
+        self.task("stop", "--skip-backup")
+        self._start_after(Load(self.network, self.numbers))
 
     @step
     def renew(self):

@@ -66,6 +66,8 @@ def test_first_copy_of_the_secrets_restores_every_key_and_setting(hosts: Hosts) 
     options = f"--package {hosts.wheel(LAST)} --backup file:///var/backups/comity"
     hosts.run(f"comity-{LAST} deploy install {NODES} {options} && cp -a comity-secrets first-copy")
     hosts.on(2, """sed -i '1i labels = "zone=by-hand"' /etc/comity.toml""")
+    write(hosts, keys)
+    hosts.run("comity deploy stop --yes && comity deploy start")
     for task in (
         f"upgrade {hosts.wheel()} --finalize",
         f"configure memory_bytes={MEMORY_BYTES}",

@@ -1,4 +1,4 @@
-"""The tasks of `comity deploy` that change the nodes' settings, restart them, or remove one."""
+"""The tasks of `comity deploy` that change the nodes' settings, stop or start them, or remove one."""
 
 from __future__ import annotations
 
@@ -58,6 +58,38 @@ def restart(node: OnlyNode = None) -> Planner:
     from comity.ops.deploy.configure import plan_restart
 
     return partial(plan_restart, node=node)
+
+
+@task
+def stop(
+    skip_backup: Annotated[
+        bool, typer.Option("--skip-backup", help="Do not wait until the backup has the last writes.")
+    ] = False,
+) -> Planner:
+    """Stop the whole cluster, once the backup has the last writes.
+
+    The services start again when their hosts boot.
+
+    \b
+    Example:
+      comity deploy stop
+    """
+    from comity.ops.deploy.power import plan_stop
+
+    return partial(plan_stop, skips_backup=skip_backup)
+
+
+@task
+def start() -> Planner:
+    """Start the nodes, gateways and backup that are not running, and test them.
+
+    \b
+    Example:
+      comity deploy start
+    """
+    from comity.ops.deploy.power import plan_start
+
+    return plan_start
 
 
 @task

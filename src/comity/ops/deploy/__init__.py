@@ -16,6 +16,7 @@
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |
 | `roles`, `gateways` | tell gateways from servers, and keep them from holding up a task |
 | `rolling`, `startup` | restart one node at a time, and check that it can start |
+| `power` | stop the whole cluster with a complete backup, and start it |
 | `shared_hosts` | the shards of a new cluster with several nodes on each host |
 | `agent`, `agent_program` | read the backup and move a node's data on a host |
 | `target_access`, `target_copy` | keep the description, and links to later backups, in a backup's target |
@@ -29,6 +30,6 @@ the steps that remain. It derives them from the hosts and the cluster, so that a
 repeated. A step that takes a node away calls `Cluster.require_majority_without` again just before it does,
 and the last step is `Cluster.verify`.
 
-The commands for upgrades and restores are in `comity.cli.deploy_releases`, and those that configure, restart
-or remove nodes in `comity.cli.deploy_nodes`.
+The commands for upgrades and restores are in `comity.cli.deploy_releases`, and those that configure, stop,
+start or remove nodes in `comity.cli.deploy_nodes`.
 """
