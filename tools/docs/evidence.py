@@ -65,9 +65,6 @@ have four, one of them Byzantine. `engine` runs against a simulated external bac
 """
 
 MUTANT_HEAD = """
-In a longer run of `raft` at b9600486, 199 of 200 seeds passed, with 12,028 faults in 4.8 virtual hours.
-Seed 102 found a slow graceful stop, which lost no data. That fault is fixed, and its case is a test.
-
 [Mutants](../verifying/simulator.md#mutation-testing) are deliberate bugs. They are counted per protocol, so
 `primary-backup` and `quorum` include those of their variants. `raft` includes the mutants of shared code.
 """

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from statistics import median
 from typing import Any, NamedTuple
 
 from benchmarks.rows import BY_NAME
 from benchmarks.scale.choices import PAIRS
-from benchmarks.workloads import MODE_ROWS
 
 Cell = str | float | list[float]
 """A label, one figure, or the figures of all rounds."""
 Rows = Iterator[list[Cell]]
 """The heading, and then the rows."""
 MIB = 1 << 20
-APPLICATIONS = "production", "16 shards", "clients on", "eviction: SET", "MULTI", "limiter", "Laravel"
+HEADLINE_ROWS = "set64", "get64"
+"""Only the headline has these workloads, so that no figure is published twice."""
 
 
 def text_of(cell: Cell) -> str:
@@ -29,25 +30,25 @@ def _rates(cell: Any) -> list[float]:
     return [each["per_second"] for each in cell["rounds"]]
 
 
-def _throughput(output: Any) -> Rows:
+def is_conclusive(gains: list[float]) -> bool:
+    """Return whether all rounds found a gain, or all a loss."""
+    return min(gains) > 1 or max(gains) < 1
+
+
+def _throughput(output: Any, omitted: Collection[str] = ()) -> Rows:
     yield ["Workload", "System", "Per second", "p50 (ms)", "p99 (ms)", "CPU (µs)"]
     for row, systems in output["throughput"].items():
+        if row in omitted:
+            continue
         for system, cell in systems.items():
             title = BY_NAME[row].title if system == "comity" else ""
             yield [title, system, _rates(cell), cell["p50_ms"], cell["p99_ms"], cell["cpu_s_per_100k"] * 10]
 
 
-def _modes(output: Any) -> Rows:
-    yield ["Mode", "SET per second", "GET per second"]
-    for mode in sorted(set(MODE_ROWS.values())):
-        rows = sorted((row for row in MODE_ROWS if MODE_ROWS[row] == mode), reverse=True)
-        yield [f"`{mode}`", *(_rates(output["throughput"][row]["comity"]) for row in rows)]
-
-
 def _applications(output: Any) -> Rows:
     yield ["Workload", "Per second", "CPU (µs)", "One Valkey node, per second"]
     for title, rounds in output.items():
-        if title.startswith(APPLICATIONS):
+        if title.startswith("production"):
             cpu_us, _, rates = zip(*(each["comity"] for each in rounds), strict=True)
             yield [title, [*rates], [*cpu_us], [rate for _, _, rate in (each["valkey"] for each in rounds)]]
 
@@ -70,8 +71,9 @@ def _nodes(output: Any) -> Rows:
     for clients in (32, 256):
         for kind in ("ordinary", "cluster"):
             for command in ("SET", "GET"):
-                cells = (_rounds(output, f"nodes-{clients}", f"{kind} {command}, {each}") for each in columns)
-                yield [f"{clients} {kind}", command, *cells]
+                cells = [_rounds(output, f"nodes-{clients}", f"{kind} {command}, {each}") for each in columns]
+                if is_conclusive(cells[-1]):
+                    yield [f"{clients} {kind}", command, *cells]
 
 
 def _choices(output: Any) -> Rows:
@@ -82,7 +84,8 @@ def _choices(output: Any) -> Rows:
     yield ["Choice", "CPU (µs)", "Busiest (µs)", "Per second", "Gain"]
     for title in PAIRS:
         changes = (change(title, figure) for figure in (" (µs)", ", busiest (µs)", ", per second"))
-        yield [title, *changes, _rounds(output, "choices", f"{title}, gain")]
+        if is_conclusive(gains := _rounds(output, "choices", f"{title}, gain")):
+            yield [title, *changes, gains]
 
 
 def _failover(output: Any) -> Rows:
@@ -124,7 +127,8 @@ _LONG_ROUNDS = "--rounds 5 --min-seconds 5"
 """Shorter rounds can miss flushes and compactions."""
 TABLES = {
     "headline": Table(
-        f"benchmarks --only set64 get64 --systems comity etcd valkey kvrocks --seconds 6 {_LONG_ROUNDS}",
+        f"benchmarks --only {' '.join(HEADLINE_ROWS)} --systems comity etcd valkey kvrocks --seconds 6 "
+        f"{_LONG_ROUNDS}",
         _FOLDER,
         _throughput,
     ),
@@ -132,11 +136,12 @@ TABLES = {
         f"benchmarks.applications --only 'Celery, 1 shard$' {_LONG_ROUNDS}", _FILE, _frameworks
     ),
     "throughput": Table(
-        f"benchmarks --only compare ycsb --systems comity etcd valkey kvrocks {_ROUNDS}", _FOLDER, _throughput
+        f"benchmarks --only compare ycsb --systems comity etcd valkey kvrocks {_ROUNDS}",
+        _FOLDER,
+        partial(_throughput, omitted=HEADLINE_ROWS),
     ),
-    "applications": Table(f"benchmarks.cliffs --only '^({'|'.join(APPLICATIONS)})'", _FILE, _applications),
-    "frameworks": Table("benchmarks.applications", _FILE, _frameworks),
-    "modes": Table(f"benchmarks --only modes --systems comity {_ROUNDS}", _FOLDER, _modes),
+    "applications": Table("benchmarks.cliffs --only '^production'", _FILE, _applications),
+    "frameworks": Table("benchmarks.applications --only '^(BullMQ|Django), . shards?$'", _FILE, _frameworks),
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
     "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),

@@ -29,7 +29,7 @@ HEADLINE_SYSTEMS = {
     "valkey": "Valkey, one node",
     "kvrocks": "Kvrocks, one node",
 }
-BLOCK = re.compile(r"(<!-- make figures: (\w+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
+BLOCK = re.compile(r"(<!-- make figures: ([\w-]+) -->\n).*?(<!-- end of \2 -->)", re.DOTALL)
 
 
 def _table(result: dict[str, Any]) -> str:
@@ -40,15 +40,21 @@ def _table(result: dict[str, Any]) -> str:
     return "\n".join([heading, f"{rule}|", *rows, "", origin])
 
 
-def _headline(results: dict[str, Any]) -> str:
-    result = results["headline"]
-    lines = [f"| Operations per second on one machine ({result['processor']}) | SET | GET |", "|---|--:|--:|"]
+def _summary(results: dict[str, Any]) -> str:
+    """Return the README's excerpt from the tables `headline` and `headline-jobs`."""
+    result, jobs = results["headline"], results["headline-jobs"]
+    lines = ["| System | SET per second | p99 (ms) | GET per second | p99 (ms) |", "|---|--:|--:|--:|--:|"]
     for name, label in HEADLINE_SYSTEMS.items():
-        sets, gets = (text_of(row[2]) for row in result["rows"] if row[1] == name)
-        lines.append(f"| {label} | {sets} | {gets} |")
-    _, celery = results["headline-jobs"]["rows"]
+        cells = (text_of(row[column]) for row in result["rows"] if row[1] == name for column in (2, 4))
+        lines.append(f"| {label} | {' | '.join(cells)} |")
+    _, celery = jobs["rows"]
     ours, valkey = text_of(celery[1]), text_of(celery[3])
-    lines += ["", f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey."]
+    commits = " and ".join(dict.fromkeys((result["commit"], jobs["commit"])))
+    lines += [
+        "",
+        f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey.",
+        f"Measured at commit {commits} on one machine ({result['processor']}).",
+    ]
     return "\n".join(lines)
 
 
@@ -57,7 +63,7 @@ def filled(page: str, results: dict[str, Any]) -> str:
 
     def block(match: re.Match[str]) -> str:
         start, name, end = match.groups()
-        return f"{start}\n{_headline(results) if name == 'headline' else _table(results[name])}\n\n{end}"
+        return f"{start}\n{_summary(results) if name == 'summary' else _table(results[name])}\n\n{end}"
 
     return BLOCK.sub(block, page)
 

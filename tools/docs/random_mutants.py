@@ -11,7 +11,8 @@ LABELS = ("harmful", "harmless", "unclear")
 METHOD = """
 ## Random mutants
 
-We chose the mutants above ourselves. `make guards` instead draws a seeded sample of the conditions in Raft,
+The mutants above are chosen, so they show only the bugs that someone has thought of.
+`make guards` instead draws a seeded sample of the conditions in Raft,
 the log and its recovery, deduplication, transactions, migration, backup and restore, the backends and the
 ledger of replicated objects. It disables one at a time: an `if` is never taken, or an operand of `and` or
 `or` is ignored.
@@ -25,8 +26,8 @@ full suite may catch a mutant that is missed here.
 NOTE = """
 Results are as first measured. Missed mutants are model-labelled, with reasons in `tools/docs/samples/`.
 Caught mutants have no label, so the share counts all of them as harmful.
-The second sample has more related tests: existing ones that the first left out, and new ones for the
-conditions that its first pass never triggered.
+The samples have different sets of related tests, so their shares are not comparable. That of seed 2 includes
+tests written for the conditions that its first pass does not otherwise trigger.
 """
 
 

@@ -17,6 +17,15 @@ def test_page_matches_the_recorded_results(page):
     assert filled(text, json.loads((ROOT / FIGURES).read_text())) == text
 
 
+def test_no_workload_is_recorded_twice_and_no_gain_includes_a_loss():
+    results = json.loads((ROOT / FIGURES).read_text())
+    tables = ("headline", "headline-jobs", "throughput", "applications", "frameworks")
+    titles = [row[0] for name in tables for row in results[name]["rows"][1:] if row[0]]
+    assert len(titles) == len(set(titles))
+    for heading, *rows in (each["rows"] for each in results.values()):
+        assert heading[-1] != "Gain" or not [row for row in rows if min(row[-1]) <= 1 <= max(row[-1])]
+
+
 def test_rounds_are_shown_as_their_median_and_range():
     assert text_of([1_234_567, 0.456, 20_064]) == "20,100 (0.46 to 1,230,000)"
 
