@@ -89,6 +89,7 @@ nav:
       - Standby cluster: operating/standby.md
       - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
+      - Stopping and starting: operating/stopping.md
       - Gateways: operating/gateways.md
       - Scrubbing and repair: operating/scrubbing-and-repair.md
       - Replacing or rebuilding a node: operating/replacing-a-node.md
@@ -140,6 +141,7 @@ nav:
       - Values and URLs: reference/values.md
       - Python API: reference/python-api.md
       - Library: reference/library.md
+      - Diverging copies of an object: reference/divergence.md
       - Errors: reference/errors.md
       - Mode options: reference/mode-options.md
       - Limits: reference/limits.md

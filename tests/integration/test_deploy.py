@@ -137,7 +137,7 @@ def other_build(wheel: Path, directory: Path) -> Path:
 
 
 def test_commands_of_the_operators_pages_work_as_printed(hosts: Hosts) -> None:
-    hosts.placeholders["WHEEL"] = str(hosts.wheel())
+    hosts.placeholders |= {"WHEEL": str(hosts.wheel()), "APP_PASSWORD": "secret"}
     replies = start_anonymous_client(hosts, 1)
     follow(hosts, "deployment.md", "Installing a cluster")
     eventually("the node asks for a login", lambda: "NOAUTH" in replies.read_text())
@@ -153,6 +153,11 @@ def test_commands_of_the_operators_pages_work_as_printed(hosts: Hosts) -> None:
     with load_on(hosts, "secret", "shop") as load:
         load.wait_for_a_write()
         follow(hosts, "tls.md", "Renewal")
+        follow(hosts, "stopping.md", "With comity deploy", slice(1))
+        assert not processes(hosts)
+        assert not hosts.process(1, "comity-backup")
+        follow(hosts, "stopping.md", "With comity deploy", slice(1, None))
+        load.wait_for_a_write()
         lose_disk(hosts, 3)
         follow(hosts, "replacing-a-node.md", "Rebuilding a node")
 

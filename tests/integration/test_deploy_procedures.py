@@ -24,7 +24,7 @@ def test_steps_for_a_leaked_ca_keep_the_data_and_no_old_password(tmp_path):
         return {user: (tmp_path / "comity-secrets" / at).read_text().strip() for user, at in files.items()}
 
     with ThreadPoolExecutor() as terminal, Hosts(tmp_path) as hosts:
-        hosts.placeholders |= {"WHEEL": str(hosts.wheel()), "OLD_HOST": "10.0.0.4"}
+        hosts.placeholders |= {"WHEEL": str(hosts.wheel()), "OLD_HOST": "10.0.0.4", "APP_PASSWORD": "renewed"}
         hosts.run(INSTALL.format("root@OLD_HOST"))
         old = passwords() | {"shop": "leaked", "planted": "leaked"}
         hosts.placeholders["OLD_PASSWORD"] = old["admin"]
@@ -44,7 +44,7 @@ def test_steps_for_a_leaked_ca_keep_the_data_and_no_old_password(tmp_path):
             elif line.startswith("comity deploy"):
                 hosts.run(line, typed="y\n", terminal=True)
             else:
-                hosts.run(line, typed="renewed")
+                hosts.run(line)
         importing.result(120)
 
         for user, password in old.items():

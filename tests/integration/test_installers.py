@@ -50,6 +50,7 @@ def test_manual_steps_deploy_a_cluster_with_a_backup_and_replace_a_node(tmp_path
     with Hosts(tmp_path) as hosts:
         for host in hosts.numbers:
             hosts.install(host, hosts.wheel())
+        hosts.placeholders["APP_PASSWORD"] = "secret"
         follow("Installing by hand")
         assert "OK" in as_shop(2, "SET orders:1 paid")
 

@@ -21,7 +21,7 @@ REPOSITORY_PATH = re.compile(r"(?:src|tests|tools|docs|examples|benchmarks|deplo
 FOREIGN = {
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"),
     *("enable_ipv6", "tls_config", "basic_auth", "ComityClocksDiffer"),
-    *("visibility_timeout", "acks_late", "pg_signal_backend"),
+    *("visibility_timeout", "acks_late", "pg_signal_backend", "verify_version"),
     *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD", "WITH_REVERSE"),
     *("Ki", "Mi", "Gi", "Ti", "TiB", "_s"),
 }
