@@ -130,7 +130,8 @@ class NodeProcess:
             rejection = different_key_rejection(self.id, peer)
         else:
             hello = self.settings.peer, self.host.start_count, config.directory, config.formats
-            rejection = other.enter(other.host.peers.on_handshake, self.id, *hello, config.invitation)
+            shown = config.invitation, self.host.peers.progress_for(peer)
+            rejection = other.enter(other.host.peers.on_handshake, self.id, *hello, *shown)
         if rejection:
             self.enter(self.host.peers.on_handshake_rejected, peer, rejection)
         else:

@@ -38,6 +38,9 @@ class FakePeers:
         self.rejected: dict[int, str] = {}
         self.seen_without_data_ns: dict[int, int] = {}
 
+    def progress_for(self, peer: int) -> int:
+        return 0
+
     def is_gateway(self, peer: int) -> bool:
         return False
 
@@ -52,6 +55,7 @@ class FakePeers:
         directory: str,
         formats: Formats,
         invitation: str = "",
+        progress: int = 0,
     ) -> str:
         self.announced[peer] = address
         return self.rejection_reason or self.format_rejection(peer, formats)

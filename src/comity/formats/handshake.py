@@ -68,6 +68,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The join token of a new node; see `comity.node.control.join_tokens`."""
     can_stem: bool = True
     """Whether the node has the right stemmer. Sent only if false: format 11 used to require that stemmer."""
+    progress: int = 0
+    """How far the sender's data directory has come; see `comity.node.storage.progress`. Sent only if it is
+    not 0, since format 15.
+    """
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -107,7 +111,9 @@ _rejection_decoder = msgspec.msgpack.Decoder(str)
 def encode_hello(hello: Hello) -> bytes:
     """Encode the frame that opens a peer connection."""
     fields = msgspec.structs.astuple(hello)
-    return encode_frame([(0, HELLO_KIND, _encode(fields[:-1] if hello.can_stem else fields))])
+    if not hello.progress:
+        fields = fields[:-2] if hello.can_stem else fields[:-1]
+    return encode_frame([(0, HELLO_KIND, _encode(fields))])
 
 
 def encode_challenge(challenge: Challenge) -> bytes:

@@ -67,6 +67,7 @@ from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.incarnations import Incarnations
 from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.control.old_copies import OldCopies
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.sentinel_probes import SentinelProbes
@@ -263,6 +264,7 @@ class Components:
             upcalls,
             self.metadata_group.gateway_incarnations,
         )
+        self.old_copies = OldCopies(context, self.peers)
         self.incarnations = Incarnations(
             context, config, self.wal, self.metadata_group, self.peers, hooks.restart
         )
@@ -665,9 +667,10 @@ class Components:
         """
         keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
         if self.config.is_stopped_for_repair:
-            return self.repairs.peer_handlers()
+            return self.repairs.peer_handlers() | self.old_copies.peer_handlers()
         return {
             **self.scrubber.peer_handlers(),
+            **self.old_copies.peer_handlers(),
             **self.repairs.peer_handlers(),
             messages.KIND_ALIVE: ignore,
             messages.KIND_LARGE_REQUEST: decoding_handler(
@@ -807,6 +810,7 @@ class _Upcalls:
 
     def on_link_up(self, peer: NodeId) -> None:
         """Tell the components that exchange state with peers that a peer has connected."""
+        self._node.old_copies.on_link_up(peer)
         self._node.incarnations.on_link_up(peer)
         self._node.clock.on_peer_connected(peer)
         self._node.pubsub.feed.on_link_up(peer)
@@ -831,6 +835,18 @@ class _Upcalls:
 
     def on_gateway_rejected(self, peer: NodeId, directory: str) -> None:
         self._node.reconciler.gateway_roles.readmit(peer, directory)
+
+    def on_copy_rejected(self, peer: NodeId, directory: str) -> None:
+        if self._node.peers.is_gateway(peer):
+            self._node.reconciler.gateway_roles.readmit(peer, directory, is_old_copy=True)
+        else:
+            self._node.old_copies.on_refused(peer)
+
+    def on_handshake_accepted(self, peer: NodeId) -> None:
+        self._node.old_copies.on_accepted(peer)
+
+    def on_format_changed(self) -> None:
+        self._node.old_copies.start_announcing()
 
     def on_readmitted(self) -> None:
         self._hooks.restart()

@@ -66,15 +66,16 @@ class PeerAuthenticator:
         """Return where peers reach this node. Until it has been added, it may know only where it listens."""
         return self.driver.host.peers.own_address or self._hello.peer
 
-    def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
-        """Return the first handshake message of an outgoing connection.
+    def hello(self, nonce: bytes = b"", asks: bytes = b"", peer: int = 0) -> Hello:
+        """Return the first handshake message of an outgoing connection to `peer`.
 
         A non-empty `asks` is the nonce of a `Hello` that this node received, and asks the peer whether it
         sent that one.
         """
-        formats = self.driver.host.peers.own_formats
+        peers = self.driver.host.peers
+        formats, progress = peers.own_formats, peers.progress_for(peer)
         return msgspec.structs.replace(
-            self._hello, nonce=nonce, peer=self.own_address(), asks=asks, formats=formats
+            self._hello, nonce=nonce, peer=self.own_address(), asks=asks, formats=formats, progress=progress
         )
 
     def check_hello(self, hello: Hello) -> None:

@@ -253,7 +253,7 @@ class PeerLink:
         resolved = await (self.host if address == self.address else self._configured_host).refresh()
         self.announced_address = self.auth.own_address()
         self.nonce = secrets.token_bytes(NONCE_BYTES)
-        outbound = Outbound(self.auth, self.peer, self.auth.hello(nonce=self.nonce))
+        outbound = Outbound(self.auth, self.peer, self.auth.hello(self.nonce, peer=self.peer))
         sending = None
         try:
             await self._dial(outbound, host, resolved, port)
@@ -311,7 +311,8 @@ class PeerLink:
 
     async def send_detached(self, frame: bytes) -> None:
         """Try to send one frame over a connection of its own, see `send_without_loop`."""
-        outbound = _DetachedOutbound(self.auth, self.peer, self.auth.hello(secrets.token_bytes(NONCE_BYTES)))
+        hello = self.auth.hello(secrets.token_bytes(NONCE_BYTES), peer=self.peer)
+        outbound = _DetachedOutbound(self.auth, self.peer, hello)
         try:
             with contextlib.suppress(OSError, ValueError):
                 async with asyncio.timeout(DETACHED_TIMEOUT_S):

@@ -194,6 +194,7 @@ class Inbound(asyncio.Protocol):
             hello.directory,
             hello.formats,
             hello.invitation,
+            hello.progress,
         )
         if refusal == "" and driver.host.context.stemmers is not None:
             refusal = driver.deliver(driver.host.reconciler.stemming.on_handshake, hello.node, hello.can_stem)

@@ -20,6 +20,7 @@ ERROR_TEXTS = (
     "CLUSTERDOWN this node cannot read the format of '…': nothing was done; upgrade it",
     "CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one",
     "CLUSTERDOWN this node is not a replica of '…': nothing was done; use …",
+    "CLUSTERDOWN this node runs on an old copy of its data directory: nothing was done; use another node",
     "CLUSTERDOWN this node's replica is damaged: nothing was done; use another node",
     "CLUSTERDOWN …: nothing was done; try again later",
     "CLUSTERDOWN …; nothing was done",

@@ -1,4 +1,4 @@
-"""Records which members are gateways, and readmits one that has lost its disk. See `keyspaces.gateways`.
+"""Records which members are gateways, and readmits one whose disk is lost or old. See `keyspaces.gateways`.
 
 No node accepts a data directory that contradicts its records. A gateway returns by changing the records:
 
@@ -113,18 +113,25 @@ class GatewayRoles:
             self._retry_ns = self.context.now_ns + RETRY_NS
             submit_or_fail(group, [[DROP_REPLIES]], on_dropped)
 
-    def readmit(self, node: int, directory: str) -> None:
-        """Propose the new data directory of an authenticated gateway, which retries until it is accepted."""
+    def readmit(self, node: int, directory: str, is_old_copy: bool = False) -> None:
+        """Propose the new data directory of an authenticated gateway, which retries until it is accepted. An
+        old copy of the recorded directory counts as new.
+        """
         metadata, catalogue, joined = self.metadata, self.metadata.catalogue, JOINED_PREFIX + directory
         heard_ns = self.peers.last_contact_ns.get(node)
         if (
             metadata.ready
             and metadata.is_leader
-            and directory not in ("", catalogue.directories.get(node))
+            and (is_old_copy or directory not in ("", catalogue.directories.get(node)))
             and catalogue.join_tokens.get(node, joined) == joined
             and (heard_ns is None or self.context.now_ns - heard_ns >= SILENCE_NS)
         ):
-            metadata.propose(gateways.with_new_directory(catalogue, node, directory), lambda _: None)
+            after = gateways.with_new_directory(catalogue, node, directory)
+            metadata.propose(after, partial(self._on_readmitted, node))
+
+    def _on_readmitted(self, node: int, replies: list[bytes]) -> None:
+        if replies == [resp.OK]:
+            self.peers.jobs.wal.progress.forget(node)
 
     def administer(self, operation: Operation, done: Callable[[Outcome], None], as_gateway: bool) -> None:
         """Record the roles that an operation of the metadata group implies, and then start it."""

@@ -19,7 +19,7 @@ from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, LOADING_ERROR, STOPPING
+from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, LOADING_ERROR, OLD_COPY, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
@@ -124,6 +124,8 @@ class Admission:
             return
         if not context.serving or context.bootstrapping:
             error = LOADING
+        elif context.is_refused_copy:
+            error = OLD_COPY
         # A stopping leader keeps accepting commands until it has transferred its leadership.
         elif context.drained and not (
             isinstance(group, LogReplicaBase)

@@ -42,11 +42,15 @@ class PeerInput:
 
     def on_frame(self, peer: NodeId, envelopes: Sequence[tuple[int, int, bytes | memoryview]]) -> None:
         """Deliver the messages of one frame. Malformed and unexpected messages are counted and dropped. The
-        whole frame is ignored if the peer has been rejected, or if this node has lost its state.
+        whole frame is ignored if the peer has been rejected, or if this node has lost its state. An old copy
+        only stays out of replication, because it may yet be accepted.
         """
         context, peers = self.context, self.peers
         if peers.own_state_loss_report or peer in peers.rejected:
-            return
+            if peer in peers.rejected or not context.is_refused_copy:
+                return
+            if peer not in peers.newer_members:
+                envelopes = [each for each in envelopes if each[1] not in messages.REPLICATION_KINDS]
         peers.last_contact_ns[peer] = context.now_ns
         context.metrics.peer_frames += 1
         for number, kind, body in envelopes:

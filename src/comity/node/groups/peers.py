@@ -12,7 +12,13 @@ from typing import Protocol
 
 import msgspec
 
-from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
+from comity.formats.versions import (
+    UNANNOUNCED_FORMATS,
+    UNNUMBERED,
+    WITH_FLOW_CONTROL,
+    WITH_PROGRESS_RECORDS,
+    Formats,
+)
 from comity.keyspaces.gateways import INCARNATIONS_PER_DIRECTORY
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
@@ -31,6 +37,8 @@ REFUSAL_FRESH_NS = 5_000_000_000
 """How long a peer's rejection of this node's handshake is reported."""
 LOST_STATE = "is back with an empty data directory"
 """The text after the node ID in a handshake rejection. The rejected node recognizes these words."""
+OLD_COPY = "is back with an old copy of its data directory"
+"""The same for a node that has less progress than was recorded, see `control.old_copies`."""
 LACKS_STEMMER = "lacks the stemmer that"
 """The same for a node that cannot keep one of the cluster's search indexes."""
 READMITTED = "is readmitted, and restarts after incarnation"
@@ -49,6 +57,19 @@ def lost_state_rejection(peer: NodeId) -> str:
         "and votes. Start it with its own data directory, or rebuild it from the others with "
         "`comity rebuild`"
     )
+
+
+def old_copy_rejection(peer: NodeId) -> str:
+    """Return the rejection of a peer that has come back with less progress than it had announced."""
+    return (
+        f"node {peer} {OLD_COPY}, so it has lost acknowledged writes and votes. Start it with its current "
+        "data directory, or rebuild it from the others with `comity rebuild`"
+    )
+
+
+def names_lost_state(text: str, node: NodeId) -> bool:
+    """Return whether a text includes the rejection of a node for an empty or outdated data directory."""
+    return any(f"node {node} {words}" in text for words in (LOST_STATE, OLD_COPY))
 
 
 class PeerListener(Protocol):
@@ -75,6 +96,15 @@ class PeerListener(Protocol):
 
     def on_gateway_rejected(self, peer: NodeId, directory: str) -> None:
         """Handle an authenticated gateway whose data directory may be new."""
+
+    def on_copy_rejected(self, peer: NodeId, directory: str) -> None:
+        """Handle an authenticated peer that runs on an old copy of its data directory."""
+
+    def on_handshake_accepted(self, peer: NodeId) -> None:
+        """Handle a peer whose data directory has passed the checks."""
+
+    def on_format_changed(self) -> None:
+        """Handle a new cluster format version."""
 
     def on_readmitted(self) -> None:
         """Restart this node, which is a gateway and has been given a new range of incarnations."""
@@ -148,7 +178,9 @@ class Peers:
         """
         self.own_state_loss_report = ""
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
-        restarted, so that it cannot form a quorum with members that have no record of it."""
+        restarted, or accepted as an old copy, so that it cannot form a quorum with members that have no
+        record of it.
+        """
         self._current_and_former_members: set[int] = set()
         """The current and former members, whose votes and acknowledgements may have counted towards
         a quorum.
@@ -159,6 +191,10 @@ class Peers:
         """When each peer last tried to connect without its data. This is only for reports, because that
         attempt may not have been authenticated.
         """
+        self.accepted_copies_ns: dict[int, int] = {}
+        """When each peer was accepted on an old copy of its data directory, for want of a majority."""
+        self.newer_members: set[int] = set()
+        """The peers that have just accepted this node as an old copy. It replicates only with them."""
         self.link_lost_ns: dict[int, int] = {}
         """When the connection to each peer last went down."""
         self.closed_ports: set[int] = set()
@@ -223,23 +259,34 @@ class Peers:
         directory: str = "",
         formats: Formats = UNANNOUNCED_FORMATS,
         invitation: str = "",
+        progress: int | None = None,
     ) -> str:
         """Check and record a peer's handshake. Return the reason for rejecting it, or "" to accept it.
 
         The peer's address is recorded because a node that missed a membership change could otherwise receive
         from the new leader but never reply. A node that returns with a different data directory is rejected:
         it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
+        So is one whose `progress` is less than it had announced.
         """
         if (rejection := self.check_join_token(peer, directory, invitation)) and not self.shares_charter(
             peer
         ):
             return rejection
-        if rejection := self.directory_rejection(peer, incarnation, directory):
-            if self.is_gateway(peer):
-                self.listener.on_gateway_rejected(peer, directory)
-            else:
+        if rejection := self.directory_rejection(peer, incarnation, directory, progress):
+            if not self.is_gateway(peer):
                 self.data_loss_rejections[peer] = rejection
+            if self.is_old_copy(peer, directory, progress):
+                self.listener.on_copy_rejected(peer, directory)
+            elif self.is_gateway(peer):
+                self.listener.on_gateway_rejected(peer, directory)
             return rejection
+        if (
+            self.is_gateway(peer)
+            and progress is not None
+            and progress < self.jobs.wal.progress.recorded.get(peer, 0)
+        ):
+            self.jobs.wal.progress.forget(peer)  # The leader decides about it.
+        self.listener.on_handshake_accepted(peer)
         self.data_loss_rejections.pop(peer, None)
         self.seen_without_data_ns.pop(peer, None)
         self.rejected.pop(peer, None)
@@ -333,17 +380,40 @@ class Peers:
         for node, formats in self.formats_by_node.items():
             if node not in self.members and self.format_rejection(node, formats) and self.links.pop(node, ""):
                 self.links_changed = self.context.background_due = True
+        self.listener.on_format_changed()
 
-    def directory_rejection(self, peer: NodeId, incarnation: int, directory: str) -> str:
+    def progress_for(self, peer: NodeId) -> int:
+        """Return the progress that this node shows in its handshake with a peer."""
+        return self.jobs.wal.progress.shown_to(peer, self.jobs.wal.durable_sequence)
+
+    def is_old_copy(self, peer: NodeId, directory: str, progress: int | None) -> bool:
+        """Return whether a peer must be refused because its directory has less progress than was recorded.
+
+        No quorum depends on a gateway, so a node that follows a leader lets that one refuse and readmit it.
+        """
+        journal = self.jobs.wal
+        return (
+            progress is not None
+            and directory == journal.directories.get(peer)
+            and progress < journal.progress.recorded.get(peer, 0)
+            and (self.router.default.core.leader in (0, self.context.node) or not self.is_gateway(peer))
+        )
+
+    def directory_rejection(
+        self, peer: NodeId, incarnation: int, directory: str, progress: int | None = None
+    ) -> str:
         """Return a rejection if a peer has come back with a different or an outdated data
         directory, else "".
         """
         recorded = self.jobs.wal.directories.get(peer, "")
         lives, last = self._handshakes.get(peer, (0, ""))
         replaced = directory and recorded and directory != recorded
-        # The incarnations of a wrong directory that was once accepted say nothing about the recorded one.
+        is_copy = self.is_old_copy(peer, directory, progress)
+        # Without records of progress, only a lower incarnation shows a copy. The incarnations of a wrong
+        # directory that was once accepted say nothing about the recorded one.
         stale = (
-            incarnation < lives
+            not (directory and self.context.format >= WITH_PROGRESS_RECORDS)
+            and incarnation < lives
             and peer in self._current_and_former_members
             and (not recorded or last in ("", recorded))
         )
@@ -353,14 +423,19 @@ class Peers:
                     f"gateway {peer} has a new data directory; the leader readmits it once no other process "
                     "runs with that ID"
                 )
+            if is_copy:
+                return (
+                    f"gateway {peer} has an old copy of its data directory; the leader readmits it once no "
+                    "other process runs with that ID"
+                )
             if stale:
                 return f"gateway {peer} has an old copy of its data directory; start it on an empty one"
             first = self.gateway_incarnations()[peer]
             return f"node {peer} {READMITTED} {first}" if incarnation < first else ""
-        if not (replaced or stale):
+        if not (replaced or stale or is_copy):
             return ""
         self.seen_without_data_ns[peer] = self.context.now_ns
-        return lost_state_rejection(peer)
+        return old_copy_rejection(peer) if is_copy else lost_state_rejection(peer)
 
     def on_handshake_rejected(self, peer: NodeId, reason: str) -> None:
         """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""

@@ -20,6 +20,9 @@ DISK_STALLED = b"-CLUSTERDOWN the disk of this node is stalled: nothing was done
 LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 NOT_NEGOTIATED = resp.error("LOADING this new cluster has not chosen its format yet: nothing was done")
+OLD_COPY = resp.error(
+    "CLUSTERDOWN this node runs on an old copy of its data directory: nothing was done; use another node"
+)
 LOADING_REPLIES = (LOADING, NOT_NEGOTIATED, resp.error(LOADING_ERROR))
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 TAKES_WORK = b"-TRYAGAIN this node is stopping, and the script takes a job: nothing was done\r\n"

@@ -16,6 +16,7 @@ from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.incarnation_messages import IncarnationNotice
 from comity.node.runtime.index_messages import IdleQuery, IdleReport
 from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
+from comity.node.runtime.progress_messages import CopyNotice, ProgressReport
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
 from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
 from comity.node.runtime.scrub_messages import Verdict as ScrubVerdict
@@ -969,6 +970,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(EventInterest, EntryEvents),
         *(HistoryRequest, HistorySamples),
         *(IdleQuery, IdleReport),
+        *(ProgressReport, CopyNotice),
         *(ExportRequest, ExportResponse, BarrierNotice),
         *(
             DirtyKeysRequest,

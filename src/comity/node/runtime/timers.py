@@ -76,6 +76,8 @@ class TimerId(IntEnum):
     SEARCHES = auto()
     SEARCH_CURSORS = auto()
     INDEX_EXPIRY = auto()
+    PROGRESS = auto()
+    ACCEPTED_COPY = auto()
 
 
 class Timer:

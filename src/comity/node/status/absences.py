@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.groups.peers import LOST_STATE, Peers
+from comity.node.groups.peers import Peers, names_lost_state
 from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence
 from comity.units import SECOND_NS
 
@@ -25,7 +25,7 @@ def absence_of(peer: int, peers: Peers, is_overdue: bool) -> Absence | None:
     if peer in peers.stopped_peers():
         return Absence(AWAY, "has stopped for a repair of its data")
     reason = peers.recent_rejection_by(peer)
-    if reason.startswith(f"node {peers.context.node} {LOST_STATE}"):
+    if names_lost_state(reason, peers.context.node):
         return None  # The fault is this node's.
     if reason:
         return Absence(

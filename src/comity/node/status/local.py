@@ -30,6 +30,8 @@ from comity.units import SECOND_NS
 
 SHOWN_STALL_NS = 5 * SECOND_NS
 """How long the status lists a node's disk stall after its last notice."""
+SHOWN_COPY_NS = 24 * 3600 * SECOND_NS
+"""How long the status lists a member that was accepted on an old copy of its data directory."""
 
 
 @dataclass(eq=False)
@@ -92,6 +94,8 @@ class LocalStatus:
             return "starting: waiting for the other initial members to connect"
         if self.context.stopping:
             return "stopping"
+        if self.context.is_refused_copy:
+            return "the data directory is outdated"
         if self.config.is_stopped_for_repair:
             return self.repairs.describe()
         if self.config.charters_only:
@@ -138,6 +142,11 @@ class LocalStatus:
             "availability": msgspec.to_builtins(self.readiness.availability()),
             "failing_tasks": context.events.failing_tasks.report(context.now_ns),
             "quorum_lost": quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
+            "accepted_copies": sorted(
+                node
+                for node, at_ns in self.peers.accepted_copies_ns.items()
+                if context.now_ns - at_ns < SHOWN_COPY_NS
+            ),
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
             "open_access": self.is_open(),

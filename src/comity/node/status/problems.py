@@ -67,6 +67,7 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_quorum(survey),
         *_wrong_clocks(survey),
         *_non_members(survey),
+        *_accepted_copies(survey),
         *_rule_findings(survey),
         *_backend_faults(survey),
         *_keyspace_faults(survey),
@@ -129,6 +130,16 @@ def _non_members(survey: Survey) -> Iterator[Problem]:
     for node in sorted(survey.non_members):
         text = "is running, but is not a member of the cluster"
         yield _problem(PROBLEM, "not-a-member", "nodes", f"node {node}", text, remedy)
+
+
+def _accepted_copies(survey: Survey) -> Iterator[Problem]:
+    if nodes := {node for status in survey.answers.values() for node in status.get("accepted_copies", ())}:
+        text = (
+            "came back with old data, which was accepted because no majority was left otherwise; "
+            "acknowledged writes may be lost"
+        )
+        remedy = "Check the latest writes, and run `comity scrub`."
+        yield _problem(WARNING, "old-copies-accepted", "nodes", name_nodes(nodes), text, remedy)
 
 
 def _rule_findings(survey: Survey) -> Iterator[Problem]:

@@ -189,6 +189,8 @@ class Readiness:
             return "the node is stopping"
         if not context.serving or context.bootstrapping:
             return "the node is starting"
+        if context.is_refused_copy:
+            return "the node runs on an old copy of its data directory"
         if self.config.is_stopped_for_repair or self.peers.removed:
             return "the node is not an active member of the cluster"
         if self.clients.audit.write_error and self.clients.audit.rejects_commands:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.node.groups.peers import LOST_STATE
+from comity.node.groups.peers import names_lost_state
 from comity.node.runtime.alert_rules import AlertInput
 from comity.node.runtime.messages import NodeStatus
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, WITHOUT_DATA, Absence
@@ -96,7 +96,7 @@ class Survey:
             for node in self.reports
             if not answers.get(node, {}).get("ready")
             # The words are part of the peer protocol, and all that an earlier release reports.
-            if f"node {node} {LOST_STATE}" in answers.get(node, {}).get("health", "")
+            if names_lost_state(answers.get(node, {}).get("health", ""), node)
             or any(each.cause == LOST_DATA for each in self._absences_seen(node))
         }
 

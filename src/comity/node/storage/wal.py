@@ -21,6 +21,7 @@ from comity.formats.errors import TruncatedLog
 from comity.formats.versions import FIRST
 from comity.node.runtime.turn import Envelope, WalWrite
 from comity.node.storage.kept_segments import KeptSegments, SegmentStore
+from comity.node.storage.progress import Progress, StoredProgress
 from comity.replica import NEVER, Record
 from comity.store.engines.encrypted import RowCipher
 
@@ -48,6 +49,12 @@ class BootWithDirectories(Boot, frozen=True, array_like=True, tag="boot"):
     """The name of each member's data directory, see `WriteAheadLog.directories`."""
 
 
+class BootWithProgress(BootWithDirectories, frozen=True, array_like=True, tag="boot"):
+    """A `Boot` record that also holds `WriteAheadLog.progress`, since format 15."""
+
+    progress: StoredProgress | None = None
+
+
 class Life(msgspec.Struct, frozen=True, array_like=True, tag="life"):
     """The record that follows a `Boot` record if incarnations are not the count of starts, since format 15.
     See `control.incarnations`.
@@ -60,7 +67,7 @@ class Life(msgspec.Struct, frozen=True, array_like=True, tag="life"):
 
 
 _boot_encoder = msgspec.msgpack.Encoder()
-_boot_decoder = msgspec.msgpack.Decoder(BootWithDirectories | Life)
+_boot_decoder = msgspec.msgpack.Decoder(BootWithProgress | Life)
 
 
 def _unnumbered_boot(incarnation: int) -> bytes:
@@ -118,6 +125,13 @@ class WriteAheadLog:
         """The unique name of the data directory of each other node that is or was a member. A member that
         returns with another name has lost its disk.
         """
+        self.progress = Progress()
+        """How far this node and its peers have come. Call `save_progress` after a change."""
+        self._stored_progress = StoredProgress({}, [], {})
+        """The last such record that recovery has read."""
+        self._is_watched = False
+        """Whether the next frame must call `_before_frame`."""
+        self._watcher: Callable[[], None] | None = None
         self.pinned = False
         """Whether all segments must be kept, because they hold records of groups that are not running."""
         self.kept: KeptSegments | None = None
@@ -181,6 +195,7 @@ class WriteAheadLog:
             log.last_sequence = max(wal.first_sequence(name) for name, _ in ordered) - 1
         log.unnumbered = log.format == FIRST and any(each.unnumbered for each in log._segments)
         end = log._recovered_sequence = log.last_sequence
+        log.progress = Progress.recover(log._stored_progress, end)
         if end < durable:
             name = log._segments[-1].name if log._segments else wal.segment_name(1)
             size = log._segments[-1].size if log._segments else 0
@@ -198,6 +213,7 @@ class WriteAheadLog:
             self.incarnation = max(self.incarnation, boot.incarnation)
             self.format = max(self.format, boot.format)
             self.directories.update(boot.directories)
+            self._stored_progress = boot.progress or self._stored_progress
             segment.unnumbered = record == _unnumbered_boot(boot.incarnation)
 
     def keep_segments_in(self, store: SegmentStore) -> None:
@@ -259,14 +275,38 @@ class WriteAheadLog:
         cause.
         """
         self.directories.update(names)
+        for node in names:
+            self.progress.forget(node)  # That was the progress of another directory.
         self.add(HOST_GROUP, [Record(0, data) for data in self._boot_records()])
+
+    def save_progress(self) -> None:
+        """Store the changes of `progress` with the next frame, without making a write due."""
+        self._is_watched = self._is_watched or self.progress.is_unsaved
+
+    def watch_next_frame(self, watcher: Callable[[], None] | None) -> None:
+        """Call `watcher` when the next write starts, in place of any earlier one, and `save_progress`."""
+        self._watcher, self._is_watched = watcher, True
+
+    def _before_frame(self) -> list[wal.LogRecord]:
+        """Call the watcher, and return the records that have waited for a frame."""
+        watcher, self._watcher, self._is_watched = self._watcher, None, False
+        if watcher is not None:
+            watcher()
+        if not self.progress.is_unsaved:
+            return []
+        boot = BootWithProgress(self.incarnation, self.format, {}, self.progress.stored())
+        self.progress.is_unsaved = False
+        return [(HOST_GROUP, 0, _boot_encoder.encode(boot))]
 
     def _boot_records(self) -> list[bytes]:
         """Return the encoded boot records. If `unnumbered` is set, the last omits the format version, as the
         first release did.
         """
         records = []
-        if self.directories:
+        if progress := self.progress.stored():
+            full = BootWithProgress(self.incarnation, self.format, self.directories, progress)
+            records.append(_boot_encoder.encode(full))
+        elif self.directories:
             boot = BootWithDirectories(self.incarnation, self.format, self.directories)
             records.append(_boot_encoder.encode(boot))
         if self.unnumbered:
@@ -345,6 +385,8 @@ class WriteAheadLog:
         self.queued_bytes = 0
         creates = self._current is None or self._current.size >= segment_bytes
         removes = self._start_segment(batch, checkpoint, compacted) if creates else ()
+        if self._is_watched:
+            batch.records += self._before_frame()
         frame = self._append_frame(batch.records)
         return WalWrite(self.last_sequence, self._segments[-1].name, frame, creates, removes)
 
@@ -355,7 +397,7 @@ class WriteAheadLog:
         No write may be due or in flight, and the current segment must have room.
         """
         self._record_count_by_group[group] += len(records)
-        return self._append_frame(records)
+        return self._append_frame([*records, *self._before_frame()] if self._is_watched else records)
 
     def await_alone(self, group: int, frame: bytes) -> WalWrite:
         """Return the write of the frame from `write_alone`, which is now in flight."""
@@ -458,10 +500,15 @@ class WriteAheadLog:
                 return wal.first_sequence(segment.name), highest
         return wal.first_sequence(self._segments[-1].name) if self._segments else self.first_sequence, NEVER
 
+    @property
+    def durable_sequence(self) -> int:
+        """The sequence number of the newest durable frame."""
+        return self.last_sequence - (self.inflight is not None)
+
     def durable_segments(self) -> list[tuple[str, int, int]]:
         """Return the name, the size and the sequence number of the last durable frame of each segment."""
         ends = [wal.first_sequence(segment.name) - 1 for segment in self._segments[1:]]
-        ends.append(self.last_sequence - (self.inflight is not None))
+        ends.append(self.durable_sequence)
         return [(each.name, each.size, last) for each, last in zip(self._segments, ends, strict=False)]
 
     @property

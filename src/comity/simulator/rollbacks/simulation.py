@@ -125,15 +125,17 @@ class RollbackSimulation(Simulation):
             self._pushes[number] = push
             if push.outcome == "ok" and is_final:
                 self._unconfirmed.discard((client.node, text))
-            elif not self._is_refused(client.node):
+            elif not (is_final and self._is_refused(client.node)):
                 self.world.after(PAUSE_NS if push.outcome == "ok" else RETRY_NS, self._produce, client, text)
 
         send_push(client, text, f"job-{number}", done)
 
     def _is_refused(self, node: int) -> bool:
-        """Return whether the node is the only rolled-back voter, and another has noticed that."""
-        hosts = self._operator.observer.hosts
-        return self.case.rollback == VOTER and any(node in each.peers.seen_without_data_ns for each in hosts)
+        """Return whether the node is the only voter that another has found to be rolled back. That can also
+        be one of a whole cluster, if the other two copies agree.
+        """
+        refused = {peer for each in self._operator.observer.hosts for peer in each.peers.seen_without_data_ns}
+        return self.case.rollback in (VOTER, CLUSTER) and refused == {node}
 
     def _idle_producer(self) -> str | None:
         for node, text in sorted(self._unconfirmed):

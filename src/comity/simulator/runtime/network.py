@@ -54,6 +54,9 @@ class Machine(Protocol):
     def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
         """Handle the handshake of an incoming connection from `peer`."""
 
+    def progress_for(self, peer: int) -> int | None:
+        """Return the progress that the node shows in its handshake with `peer`, or None if it is down."""
+
     def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
         """Return why the node rejects a connection from `peer` with that data directory, or "" to
         accept it.

@@ -499,7 +499,8 @@ class Process:
             self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
 
     def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
-        hello = (peer, f"node{peer}:1", incarnation, directory, self.environment.formats[peer])
+        formats = self.environment.formats[peer]
+        hello = (peer, f"node{peer}:1", incarnation, directory, formats, "", self._progress_of(peer))
         if self.host is not None:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
@@ -507,14 +508,24 @@ class Process:
         if self.host is not None and not self.paused and generation == self.generation:
             self._check_refusal(peer, self.host.peers.data_loss_rejections.get(peer, ""))
 
+    def progress_for(self, peer: int) -> int | None:
+        return None if self.host is None else self.host.peers.progress_for(peer)
+
+    def _progress_of(self, peer: int) -> int | None:
+        return self.environment.network.processes[peer].progress_for(self.number)
+
     def _check_refusal(self, peer: int, reason: str) -> None:
         if reason and self.environment.has_intact_disk(peer):
             raise ViolationFound("refusal", f"the disk of node {peer} is intact, but: {reason}", self.number)
 
     def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
-        reason = self.host.peers.directory_rejection(peer, incarnation, directory) if self.host else ""
+        if self.host is None:
+            return ""
+        peers, progress = self.host.peers, self._progress_of(peer)
+        reason = peers.directory_rejection(peer, incarnation, directory, progress)
         self._check_refusal(peer, reason)
-        if reason and peer in self.case.settings.gateways:  # The leader acts on such a handshake.
+        if reason and (peer in self.case.settings.gateways or peers.is_old_copy(peer, directory, progress)):
+            # The node acts on such a handshake.
             self.on_handshake(self.generation, peer, incarnation, directory)
         return reason
 

@@ -1,0 +1,223 @@
+"""Keeps a member that returns on an old copy of its data directory out of every quorum.
+
+While a node writes, it announces its progress (`node.storage.progress`), and its peers record that. A peer
+rejects a handshake that shows less (`Peers.directory_rejection`), and tells everyone. The copy then stays out
+of replication, so that it cannot form a quorum with members whose records are older.
+
+If a whole cluster is put back from snapshots, the newest copy refuses all others. So a node that knows of so
+many copies among the voters that the rest is no majority accepts them, and reports the possible loss. An
+absent voter is not known to be a copy, so its absence never has that effect. The other nodes follow that
+decision. Until the groups have leaders, the copies replicate only with the node that made it: two of them
+must not elect one of themselves, which would reuse a term or contradict what the newest has committed.
+"""
+
+from __future__ import annotations
+
+from comity.formats.versions import WITH_PROGRESS_RECORDS
+from comity.node.groups.peer_input import PeerHandler, decoding_handler
+from comity.node.groups.peers import Peers, old_copy_rejection
+from comity.node.runtime import messages
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.progress_messages import (
+    KIND_AWAIT_LEADERS,
+    KIND_COPY_ACCEPTED,
+    KIND_COPY_REFUSED,
+    KIND_PROGRESS,
+    CopyNotice,
+    ProgressReport,
+)
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER, NodeId
+from comity.replica.logged import next_aligned_ns
+from comity.units import MILLISECOND_NS, SECOND_NS
+
+ANNOUNCE_INTERVAL_NS = 100 * MILLISECOND_NS
+"""The interval between announcements while the WAL grows. They share the frames of heartbeats."""
+EVIDENCE_NS = 5 * SECOND_NS
+"""How long a refusal shows that a node runs on a copy. A running node retries more often than this."""
+ELECTION_WAIT_NS = 5 * SECOND_NS
+"""How long an accepted copy waits for leaders before it replicates with all peers anyway."""
+LEADER_CHECK_NS = 100 * MILLISECOND_NS
+FOLLOW_NS = 60 * SECOND_NS
+"""How long other nodes can follow the decision to accept a copy."""
+
+
+class OldCopies:
+    """Announces and records progress, and decides with the other nodes which old copies are accepted."""
+
+    def __init__(self, context: NodeContext, peers: Peers) -> None:
+        self._context = context
+        self._peers = peers
+        self._wal = peers.jobs.wal
+        self._timer = context.timers.register(TimerId.PROGRESS, self._announce)
+        self._announced: dict[int, int] = {}
+        """The last announcement to each peer on the current connection."""
+        self._known: dict[int, int] = {}
+        """When each other node was last refused as a copy, here or elsewhere."""
+        self._refused: set[int] = set()
+        """The copies that this node refuses."""
+        self._refusers: set[int] = set()
+        """The peers that refuse this node as a copy."""
+        self._decided_ns: dict[int, int] = {}
+        """When each copy was accepted, unless this node has refused it again since."""
+        self._electing_until_ns: dict[int, int] = {}
+        """For each copy that this node has decided to accept, until when it is told to await leaders."""
+        self._wait_timer = context.timers.register(TimerId.ACCEPTED_COPY, self._check_leaders)
+        self._wait_until_ns = 0
+
+    def peer_handlers(self) -> dict[int, PeerHandler]:
+        """Return the handler of each kind of message."""
+        return {
+            KIND_PROGRESS: decoding_handler(ProgressReport, self._on_progress),
+            KIND_COPY_REFUSED: decoding_handler(CopyNotice, self._on_refusal_notice),
+            KIND_COPY_ACCEPTED: decoding_handler(CopyNotice, self._on_acceptance_notice),
+            KIND_AWAIT_LEADERS: self._on_await_leaders,
+        }
+
+    # -- progress
+
+    def on_link_up(self, peer: NodeId) -> None:
+        """Handle a peer's acceptance of this node's handshake."""
+        self._announced.pop(peer, None)
+        if peer in self._refusers:
+            self._refusers.discard(peer)
+            self._update_own_state()
+        for node in sorted(self._refused):
+            if self._is_known_copy(node):
+                self._send(peer, KIND_COPY_REFUSED, CopyNotice(node))
+        self._send_await_leaders(peer)
+        self.start_announcing()
+
+    def start_announcing(self) -> None:
+        """Announce this node's progress now, and again whenever it grows, if the format allows that."""
+        if self._peers.config.directory and self._context.format >= WITH_PROGRESS_RECORDS:
+            self._announce()
+
+    def _announce(self) -> None:
+        wal = self._wal
+        receivers = [peer for peer in sorted(self._peers.up) if not self._peers.is_gateway(peer)]
+        for peer in receivers:
+            wal.progress.on_accepted_by(peer, wal.last_sequence + 1)
+            # Recovery takes a damaged last frame for a torn write, so the node may return without that one.
+            sequence = wal.progress.shown_to(peer, wal.durable_sequence - 1)
+            if sequence > self._announced.get(peer, 0):
+                self._announced[peer] = sequence
+                self._send(peer, KIND_PROGRESS, ProgressReport(sequence))
+        self._timer.set(NEVER)
+        if receivers and wal.write_in_flight:
+            self._announce_soon()
+        wal.watch_next_frame(self._announce_soon if receivers else None)
+
+    def _announce_soon(self) -> None:
+        self._timer.advance(next_aligned_ns(self._context.now_ns, ANNOUNCE_INTERVAL_NS))
+
+    def _on_progress(self, peer: NodeId, _: int, report: ProgressReport) -> None:
+        if peer in self._wal.directories and self._context.format >= WITH_PROGRESS_RECORDS:
+            self._wal.progress.record(peer, report.sequence)
+            self._wal.save_progress()
+
+    # -- refusals
+
+    def on_refused(self, node: NodeId) -> None:
+        """Handle this node's rejection of an authenticated copy."""
+        self._decided_ns.pop(node, None)
+        self._refused.add(node)
+        self._count_copy(node)
+        if node in self._refused:
+            self._broadcast(CopyNotice(node))
+
+    def on_accepted(self, node: NodeId) -> None:
+        """Handle this node's acceptance of a handshake."""
+        self._refused.discard(node)
+        self._known.pop(node, None)
+
+    def _on_refusal_notice(self, peer: NodeId, _: int, notice: CopyNotice) -> None:
+        node, now_ns = notice.node, self._context.now_ns
+        if node == self._context.node:
+            # The notice is outdated if the peer has accepted a connection since.
+            if peer not in self._peers.up:
+                self._refusers.add(peer)
+                self._update_own_state()
+                self._broadcast(notice)  # The peer may be a copy itself, which the others do not hear.
+        elif now_ns - self._decided_ns.get(node, -FOLLOW_NS) < FOLLOW_NS:
+            if node in self._peers.up:
+                self._send(peer, KIND_COPY_ACCEPTED, notice)
+        elif node in self._peers.members:
+            self._count_copy(node)
+
+    def _update_own_state(self) -> None:
+        """Take this node out of service while a peer refuses it or it awaits leaders, then put it back."""
+        context, peers = self._context, self._peers
+        # With Byzantine keyspaces no single peer is believed.
+        is_copy = bool(self._refusers or peers.newer_members) and not peers.router.byzantine_replicas
+        if peers.own_state_loss_report and not context.is_refused_copy:
+            return  # This node has an empty directory.
+        context.is_refused_copy = is_copy
+        context.admission_epoch += 1
+        if not is_copy:
+            peers.own_state_loss_report = ""
+        elif self._refusers:
+            reason = old_copy_rejection(context.node)
+            peers.own_state_loss_report = f"node {min(self._refusers)} rejected this node: {reason}"
+        else:
+            peers.own_state_loss_report = "it has been accepted, and waits for the election of leaders"
+
+    # -- accepting copies
+
+    def _is_known_copy(self, node: NodeId) -> bool:
+        return node in self._known and self._context.now_ns - self._known[node] < EVIDENCE_NS
+
+    def _count_copy(self, node: NodeId) -> None:
+        """Note that a node runs on a copy, and accept all known copies if no majority is left."""
+        self._known[node] = self._context.now_ns
+        copies = [each for each in sorted(self._known) if self._is_known_copy(each)]
+        if self._leaves_no_majority(copies):
+            for each in copies:
+                self._accept(each)
+                self._electing_until_ns[each] = self._context.now_ns + ELECTION_WAIT_NS
+                self._send_await_leaders(each)
+
+    def _leaves_no_majority(self, copies: list[int]) -> bool:
+        members = self._peers.router.default.core.members
+        return any(
+            2 * len(set(voters).difference(copies)) <= len(voters)
+            for voters in (members.voters, members.outgoing)
+            if voters
+        )
+
+    def _send_await_leaders(self, node: NodeId) -> None:
+        if self._context.now_ns < self._electing_until_ns.get(node, 0) and node in self._peers.up:
+            self._context.send(node, 0, KIND_AWAIT_LEADERS, b"")
+
+    def _on_await_leaders(self, peer: NodeId, _: int, __: bytes | memoryview) -> None:
+        self._peers.newer_members.add(peer)
+        self._wait_until_ns = self._context.now_ns + ELECTION_WAIT_NS
+        self._check_leaders()
+
+    def _check_leaders(self) -> None:
+        """End the wait for leaders once there are some. A group without a newer member cannot elect one."""
+        now_ns, groups = self._context.now_ns, self._peers.router.log_replicas()
+        if now_ns >= self._wait_until_ns or all(group.core.leader for group in groups):
+            self._peers.newer_members.clear()
+        self._wait_timer.set(now_ns + LEADER_CHECK_NS if self._peers.newer_members else NEVER)
+        self._update_own_state()
+
+    def _on_acceptance_notice(self, peer: NodeId, _: int, notice: CopyNotice) -> None:
+        if notice.node in self._refused:
+            self._accept(notice.node)
+
+    def _accept(self, node: NodeId) -> None:
+        """Let a copy's next handshake succeed."""
+        self.on_accepted(node)
+        self._wal.progress.forget(node)
+        self._wal.save_progress()
+        self._peers.seen_without_data_ns.pop(node, None)
+        self._decided_ns[node] = self._peers.accepted_copies_ns[node] = self._context.now_ns
+        self._context.log_event("old copy accepted; acknowledged writes may be lost", peer=node)
+
+    def _broadcast(self, notice: CopyNotice) -> None:
+        for peer in sorted(self._peers.up):
+            self._send(peer, KIND_COPY_REFUSED, notice)
+
+    def _send(self, peer: NodeId, kind: int, message: CopyNotice | ProgressReport) -> None:
+        self._context.send(peer, 0, kind, messages.encode(message))

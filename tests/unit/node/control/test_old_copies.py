@@ -1,0 +1,217 @@
+"""A member that returns on an old copy of its data directory is not counted, unless no majority is left."""
+
+from itertools import permutations
+from random import Random
+
+import msgspec
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.formats import wal
+from comity.formats.versions import FIRST, WITH_PROGRESS_RECORDS, Formats
+from comity.node import NodeLimits
+from comity.node.storage.wal import HOST_GROUP
+
+OK = b"+OK\r\n"
+
+
+class Machines(Cluster):
+    """A cluster whose links need a handshake, and whose disks can be copied."""
+
+    def __init__(self, count=3, **options):
+        self.partitioned = set()
+        super().__init__(count, **options)
+        self.wait_until_ready(*self.hosts)
+
+    def configured(self, config):
+        return msgspec.structs.replace(config, directory=f"disk {config.node}")
+
+    def start(self, node):
+        self.cut |= {pair for peer in self.hosts for pair in permutations((node, peer))}
+        others, self.hosts = self.hosts, {}
+        super().start(node)
+        self.hosts |= others
+
+    def restart(self, node):
+        self.kill(node)
+        self.start(node)
+
+    def pass_time(self, milliseconds):
+        for _ in range(milliseconds // 100):
+            for source, target in sorted(self.cut.intersection(permutations(self.hosts, 2))):
+                if {source, target} != self.partitioned:
+                    self.dial(source, target)
+            self.run(100)
+
+    def dial(self, source, target):
+        host, other = self.hosts[source], self.hosts[target]
+        for each in (host, other):
+            each.set_time(self.now_ns, self.wall_ms)
+        hello = (source, "", 1, host.config.directory, host.config.formats, "")
+        if reason := other.peers.on_handshake(*hello, host.peers.progress_for(target)):
+            host.peers.on_handshake_rejected(target, reason)
+        else:
+            self.cut.discard((source, target))
+            host.peers.link_up(target, other.config.formats)
+        self.turn(source)
+        self.turn(target)
+
+    def wait_until_ready(self, *nodes):
+        for _ in range(100):
+            self.pass_time(100)
+            if all(self.hosts[node].health()[0] for node in nodes):
+                return
+        raise AssertionError({node: host.health() for node, host in self.hosts.items()})
+
+    def write(self, value, node=1):
+        for _ in range(8):
+            assert self.call(node, ("SET", "key", value), within_ms=3000) == OK
+            self.run(50)
+
+    def snapshot(self, node):
+        return {name: bytes(data) for name, data in self.segments[node].items()}, self.engines[node].crashed()
+
+    def roll_back(self, copies):
+        for node in copies:
+            self.kill(node)
+        for node, (segments, self.engines[node]) in copies.items():
+            self.segments[node] = {name: bytearray(data) for name, data in segments.items()}
+            self.start(node)
+
+    def accepted_copies(self):
+        return {node for host in self.hosts.values() for node in host.status.status()["accepted_copies"]}
+
+    def is_refused(self, node):
+        ready, reason = self.hosts[node].health()
+        return not ready and "old copy" in reason and "comity rebuild" in reason
+
+
+def with_old_node_3(**options):
+    """Return a cluster whose node 3 has just been rolled back, and the disk that it had before."""
+    cluster = Machines(**options)
+    cluster.write("old")
+    copy = cluster.snapshot(3)
+    cluster.write("new")
+    current = cluster.snapshot(3)
+    cluster.roll_back({3: copy})
+    return cluster, current
+
+
+def test_copy_of_a_running_node_is_refused_until_the_current_directory_returns():
+    cluster, current = with_old_node_3()
+    cluster.pass_time(1000)
+    assert cluster.is_refused(3)
+    assert not cluster.hosts[3].readiness.can_serve()
+    assert cluster.call(3, ("SET", "key", "lost")).startswith(b"-CLUSTERDOWN this node runs on an old copy")
+    cluster.roll_back({3: current})
+    cluster.wait_until_ready(1, 2, 3)
+    assert cluster.call(3, ("GET", "key")) == b"$3\r\nnew\r\n"
+    assert not cluster.accepted_copies()
+
+
+@pytest.mark.slow
+def test_copy_that_has_written_more_frames_than_it_lost_is_refused_by_restarted_members():
+    cluster, _ = with_old_node_3(bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200))
+    cluster.pass_time(2000)
+    cluster.write("newer")  # The segments with the last announcement are deleted.
+    while cluster.hosts[3].wal.last_sequence <= cluster.hosts[1].wal.progress.recorded[3]:
+        cluster.restart(3)
+    cluster.restart(1)
+    cluster.restart(2)
+    cluster.wait_until_ready(1, 2)
+    assert cluster.is_refused(3)
+
+
+@pytest.mark.slow
+def test_copy_forms_no_majority_however_long_another_member_is_down():
+    cluster, _ = with_old_node_3()
+    cluster.kill(1)
+    cluster.pass_time(20_000)
+    assert cluster.is_refused(3)
+    assert not any(host.default.core.leader for host in cluster.hosts.values())
+    cluster.start(1)
+    cluster.wait_until_ready(1, 2)
+    assert cluster.call(2, ("GET", "key")) == b"$3\r\nnew\r\n"
+
+
+@pytest.mark.slow
+def test_copy_that_one_member_refuses_does_not_vote_with_a_member_that_was_away():
+    cluster = Machines()
+    cluster.write("old")
+    copy = cluster.snapshot(3)
+    cluster.kill(2)
+    cluster.pass_time(2000)
+    cluster.write("new")
+    cluster.roll_back({3: copy})
+    cluster.partitioned = {1, 2}
+    cluster.start(2)
+    cluster.pass_time(5000)
+    assert cluster.is_refused(3)
+    assert not cluster.hosts[2].default.core.leader
+
+
+@pytest.mark.slow
+def test_node_that_loses_its_last_frame_is_accepted():
+    cluster = Machines()
+    cluster.write("value")
+    cluster.pass_time(500)
+    cluster.kill(3)
+    del cluster.segments[3][max(cluster.segments[3])][-1]
+    cluster.start(3)
+    assert cluster.hosts[3].wal.truncations
+    cluster.wait_until_ready(1, 2, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data(seed):
+    random = Random(seed)
+    cluster, copies = Machines(count := (3, 3, 2, 5)[seed % 4]), {}
+    for node in random.sample(range(1, count + 1), count):
+        cluster.write(node)
+        copies[node] = cluster.snapshot(node)
+    cluster.write("lost")
+    *older, newest = copies
+    cluster.roll_back(copies)
+    cluster.wait_until_ready(*copies)
+    assert cluster.call(older[0], ("GET", "key"), within_ms=3000) == b"$1\r\n%d\r\n" % newest
+    assert cluster.accepted_copies() == set(older)
+    cluster.write("again")
+    for node in copies:
+        cluster.restart(node)
+    cluster.wait_until_ready(*copies)
+    assert not cluster.accepted_copies()
+
+
+@pytest.mark.slow
+def test_copies_are_accepted_when_no_single_member_knows_of_both():
+    cluster, copies = Machines(), {}
+    for node in (1, 2, 3):
+        cluster.write(node)
+        copies[node] = cluster.snapshot(node)
+    cluster.roll_back(copies)
+    cluster.hosts[3].wal.progress.forget(1)
+    cluster.wait_until_ready(1, 2, 3)
+    assert cluster.accepted_copies() == {1, 2}
+
+
+@pytest.mark.slow
+def test_progress_causes_no_write_of_its_own_and_no_timer_when_idle():
+    cluster = Machines()
+    cluster.pass_time(1000)
+    before = [host.wal.last_sequence for host in cluster.hosts.values()]
+    cluster.write("value")
+    cluster.pass_time(1000)
+    assert [host.wal.last_sequence - 8 for host in cluster.hosts.values()] == before
+    for host in cluster.hosts.values():
+        assert host.old_copies._timer.deadline_ns > cluster.now_ns + 10**15
+
+
+def test_nothing_is_stored_or_shown_before_the_format_is_finalized():
+    cluster = Machines(formats=Formats(FIRST, WITH_PROGRESS_RECORDS - 1))
+    cluster.write("value")
+    assert not cluster.hosts[1].peers.progress_for(2)
+    for name, data in cluster.segments[1].items():
+        for frame in wal.scan(name, bytes(data), None, True, None).frames:
+            boots = [msgspec.msgpack.decode(each) for group, _, each in frame.records if group == HOST_GROUP]
+            assert all(len(boot) <= 4 for boot in boots)
