@@ -34,7 +34,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - derived-state: an index, a count or a feed's size does not fit a replica's data.
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
-    - refusal: a node whose disk is intact was refused as one that has lost data.
+    - refusal: a node whose disk is intact was refused as one that has lost data, or an old copy was not.
     - liveness: the cluster did not recover after the faults ended.
     - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.

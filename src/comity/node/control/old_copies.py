@@ -39,7 +39,7 @@ ELECTION_WAIT_NS = 5 * SECOND_NS
 """How long an accepted copy waits for leaders before it replicates with all peers anyway."""
 LEADER_CHECK_NS = 100 * MILLISECOND_NS
 FOLLOW_NS = 60 * SECOND_NS
-"""How long other nodes can follow the decision to accept a copy."""
+"""How long other nodes can follow the decision to accept copies, and how long it covers further ones."""
 
 
 class OldCopies:
@@ -59,7 +59,7 @@ class OldCopies:
         self._refusers: set[int] = set()
         """The peers that refuse this node as a copy."""
         self._decided_ns: dict[int, int] = {}
-        """When each copy was accepted, unless this node has refused it again since."""
+        """When each copy was accepted, unless this node has refused one of them again since."""
         self._electing_until_ns: dict[int, int] = {}
         """For each copy that this node has decided to accept, until when it is told to await leaders."""
         self._wait_timer = context.timers.register(TimerId.ACCEPTED_COPY, self._check_leaders)
@@ -120,7 +120,8 @@ class OldCopies:
 
     def on_refused(self, node: NodeId) -> None:
         """Handle this node's rejection of an authenticated copy."""
-        self._decided_ns.pop(node, None)
+        if node in self._decided_ns:
+            self._decided_ns.clear()  # This is another rollback.
         self._refused.add(node)
         self._count_copy(node)
         if node in self._refused:
@@ -132,14 +133,14 @@ class OldCopies:
         self._known.pop(node, None)
 
     def _on_refusal_notice(self, peer: NodeId, _: int, notice: CopyNotice) -> None:
-        node, now_ns = notice.node, self._context.now_ns
+        node = notice.node
         if node == self._context.node:
             # The notice is outdated if the peer has accepted a connection since.
             if peer not in self._peers.up:
                 self._refusers.add(peer)
                 self._update_own_state()
                 self._broadcast(notice)  # The peer may be a copy itself, which the others do not hear.
-        elif now_ns - self._decided_ns.get(node, -FOLLOW_NS) < FOLLOW_NS:
+        elif node in self._just_accepted():
             if node in self._peers.up:
                 self._send(peer, KIND_COPY_ACCEPTED, notice)
         elif node in self._peers.members:
@@ -171,11 +172,15 @@ class OldCopies:
         """Note that a node runs on a copy, and accept all known copies if no majority is left."""
         self._known[node] = self._context.now_ns
         copies = [each for each in sorted(self._known) if self._is_known_copy(each)]
-        if self._leaves_no_majority(copies):
+        if self._leaves_no_majority(copies + self._just_accepted()):
             for each in copies:
+                if each in self._refused:  # Only then is this node known to be the newer one.
+                    self._electing_until_ns[each] = self._context.now_ns + ELECTION_WAIT_NS
+                    self._send_await_leaders(each)
                 self._accept(each)
-                self._electing_until_ns[each] = self._context.now_ns + ELECTION_WAIT_NS
-                self._send_await_leaders(each)
+
+    def _just_accepted(self) -> list[int]:
+        return [node for node, at_ns in self._decided_ns.items() if self._context.now_ns - at_ns < FOLLOW_NS]
 
     def _leaves_no_majority(self, copies: list[int]) -> bool:
         members = self._peers.router.default.core.members

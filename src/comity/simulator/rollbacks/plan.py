@@ -17,6 +17,7 @@ LIFE_MS = 900
 """Enough time for a node to start and to write."""
 CATCH_UP_MS = 150
 """Enough time for two connected voters to get each other's log entries."""
+RESTARTS = 60
 
 
 class Story(NamedTuple):
@@ -79,3 +80,15 @@ def _faults(stream: SeededRng, story: Story) -> Iterator[Fault]:
     if story.victim in (VOTER, GATEWAY) and down_ms > CATCH_UP_MS:  # The others forget what was in memory.
         for node in sorted(set(VOTERS).difference(nodes)):
             yield Fault(at_ms=at_ms + down_ms - CATCH_UP_MS, kind="crash", nodes=(node,), duration_ms=20)
+    if story == Story(VOTER):
+        yield from _chances_for_a_copy(stream, nodes[0], at_ms + down_ms + CATCH_UP_MS)
+
+
+def _chances_for_a_copy(stream: SeededRng, victim: int, at_ms: int) -> Iterator[Fault]:
+    """Restart a copy so often that it writes as much as it has lost, or take another voter away."""
+    if stream.chance(0.3):
+        for number in range(RESTARTS):
+            yield Fault(at_ms=at_ms + 20 * number, kind="crash", nodes=(victim,), duration_ms=2)
+    else:
+        other = stream.pick([node for node in VOTERS if node != victim])
+        yield Fault(at_ms=at_ms + LIFE_MS, kind="crash", nodes=(other,), duration_ms=LIFE_MS)

@@ -20,6 +20,7 @@ from comity.simulator.harness.pushes import (
 )
 from comity.simulator.harness.request_client import Request, RequestClient
 from comity.simulator.rollbacks.plan import CLUSTER, LONE_NODE, PROXY, VOTER
+from comity.simulator.rollbacks.refusals import RefusalCheck
 from comity.simulator.runtime.volume import ROLLBACK
 from comity.simulator.settings import Case, Fault
 from comity.simulator.simulation import Result, Simulation
@@ -38,6 +39,7 @@ class RollbackSimulation(Simulation):
         self.cluster.entropy = b"%d" % case.seed  # As on a server, a start from a copy draws other numbers.
         self._operator = Operator(self)
         self._victims = next((each.nodes for each in case.faults if each.kind == ROLLBACK), (1,))
+        self._refusal: RefusalCheck | None = None
         self._sent = 0
         self._pushes: dict[int, Push] = {}
         """The outcomes, by the number of the job."""
@@ -61,6 +63,9 @@ class RollbackSimulation(Simulation):
                 self._unconfirmed.add((node, text))
                 self._produce(RequestClient(self.cluster, node, lambda *_: None), text)
             self._add_member(RequestClient(self.cluster, node, lambda *_: None))
+        settings = self.case.settings
+        if self.case.rollback == VOTER and not (settings.hides_rollbacks or settings.earlier):
+            self._refusal = RefusalCheck(self.cluster, self._victims[0])
         at_ms = 0.0
         for fault in self.case.faults:
             self.world.run_until(self.world.now_ns + round((fault.at_ms - at_ms) * MILLISECOND_NS))
@@ -73,6 +78,8 @@ class RollbackSimulation(Simulation):
         if fault.kind == ROLLBACK and any(each.context.format < WITH_RANDOM_INCARNATIONS for each in hosts):
             return  # The upgrade was left out, so nothing is promised.
         self.nemesis.inject(fault)
+        if fault.kind == ROLLBACK and self._refusal:
+            self._refusal.on_rolled_back()
         if fault.kind == "finalize":
             self._operator.wait_while(partial(self._pending_upgrade, fault), PAUSE_NS)
         if fault.kind == ROLLBACK and self.case.rollback in (CLUSTER, LONE_NODE):
@@ -134,7 +141,10 @@ class RollbackSimulation(Simulation):
         """Return whether the node is the only voter that another has found to be rolled back. That can also
         be one of a whole cluster, if the other two copies agree.
         """
-        refused = {peer for each in self._operator.observer.hosts for peer in each.peers.seen_without_data_ns}
+        hosts = self._operator.observer.hosts
+        refused = {peer for each in hosts for peer in each.peers.seen_without_data_ns}
+        if any(each.peers.accepted_copies_ns for each in hosts):
+            return False
         return self.case.rollback in (VOTER, CLUSTER) and refused == {node}
 
     def _idle_producer(self) -> str | None:
@@ -150,6 +160,8 @@ class RollbackSimulation(Simulation):
         kept = [push for number, push in self._pushes.items() if number > self._last_lost]
         reader = min(set(self.cluster.processes).difference(self._victims), default=1)
         check_pushes(self._operator, kept, self._victims[0], reader)
+        if self._refusal:
+            self._refusal.check()
         self._check_gossip([node for node in self.cluster.processes if not self._is_refused(node)])
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:

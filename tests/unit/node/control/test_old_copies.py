@@ -79,7 +79,7 @@ class Machines(Cluster):
             self.start(node)
 
     def accepted_copies(self):
-        return {node for host in self.hosts.values() for node in host.status.status()["accepted_copies"]}
+        return {node for host in self.hosts.values() for node in host.status()["accepted_copies"]}
 
     def is_refused(self, node):
         ready, reason = self.hosts[node].health()
