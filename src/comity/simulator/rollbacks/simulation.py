@@ -28,6 +28,8 @@ from comity.units import MILLISECOND_NS
 
 PAUSE_NS, RETRY_NS = 120 * MILLISECOND_NS, 15 * MILLISECOND_NS
 """How long a producer waits after a success, and after a failure."""
+OUT_OF_SERVICE_NS = 500 * MILLISECOND_NS
+"""How long it waits after a reply from a refused copy."""
 GOSSIP_SET = "loose:set"
 
 
@@ -133,7 +135,10 @@ class RollbackSimulation(Simulation):
             if push.outcome == "ok" and is_final:
                 self._unconfirmed.discard((client.node, text))
             elif not (is_final and self._is_refused(client.node)):
-                self.world.after(PAUSE_NS if push.outcome == "ok" else RETRY_NS, self._produce, client, text)
+                wait_ns = PAUSE_NS if push.outcome == "ok" else RETRY_NS
+                host = self.cluster.processes[client.node].host
+                is_out = host is not None and host.context.is_refused_copy
+                self.world.after(OUT_OF_SERVICE_NS if is_out else wait_ns, self._produce, client, text)
 
         send_push(client, text, f"job-{number}", done)
 

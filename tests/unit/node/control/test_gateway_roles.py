@@ -55,7 +55,7 @@ class Site(Cluster):
             for source, target in sorted(self.cut.intersection(permutations(self.hosts, 2))):
                 host, config = self.hosts[source], self.hosts[source].config
                 hello = (source, "", host.incarnation, config.directory, config.formats, config.invitation)
-                if reason := self.hosts[target].peers.on_handshake(*hello):
+                if reason := self.hosts[target].peers.on_handshake(*hello, self.progress(source, target)):
                     host.peers.on_handshake_rejected(target, reason)
                 else:
                     self.cut.discard((source, target))
@@ -64,6 +64,9 @@ class Site(Cluster):
             self.run(100)
             while self.restarts:
                 self.restart(self.restarts.pop())
+
+    def progress(self, source, target):
+        return self.hosts[source].peers.progress_for(target)
 
     def change(self, operation, **options):
         outcomes = []
@@ -168,6 +171,22 @@ def test_flag_does_not_readmit_an_unrecorded_learner_or_a_former_voter(has_voted
         assert site.hosts[GATEWAY].health()[0]
     assert "comity rebuild" in site.start_empty()
     assert site.gateways() == []
+
+
+@pytest.mark.slow
+def test_gateway_on_an_old_copy_of_its_directory_is_readmitted():
+    site = Site().join()
+    copy = {name: bytearray(data) for name, data in site.segments[GATEWAY].items()}
+    engine = site.engines[GATEWAY].crashed()
+    for count in range(1, 6):
+        assert Client(site, GATEWAY)("INCR n") == count
+        site.pass_time(100)
+    site.kill(GATEWAY)
+    site.segments[GATEWAY], site.engines[GATEWAY] = copy, engine
+    site.start(GATEWAY)
+    site.pass_time(4000)
+    assert site.hosts[GATEWAY].peers.is_readmitted
+    assert Client(site, GATEWAY)("INCR n") == 6
 
 
 def test_second_process_does_not_replace_a_running_gateway():
