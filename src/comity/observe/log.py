@@ -36,6 +36,7 @@ WARNINGS = frozenset(
         "no audit log",
         "waiting for the backend",
         "nothing heard of the control group: nobody's rights are honoured",
+        "old copy accepted",
         "peer cannot be reached",
         "peer link refused",
         "repair needed",

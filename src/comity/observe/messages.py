@@ -112,6 +112,7 @@ MESSAGES = {
     "nothing heard of the control group: nobody's rights are honoured": (
         "No valid ACL lease; rejecting clients until the leader is reachable"
     ),
+    "old copy accepted": "Accepted an old copy of a peer's data directory; acknowledged writes may be lost",
     "other members hold a keyspace": "Reassigning the replicas of a keyspace",
     "paxos.behind": "Paxos replica has an outdated configuration",
     "peer cannot be reached": "Cannot connect to a peer",

@@ -218,7 +218,7 @@ class OldCopies:
         self._wal.save_progress()
         self._peers.seen_without_data_ns.pop(node, None)
         self._decided_ns[node] = self._peers.accepted_copies_ns[node] = self._context.now_ns
-        self._context.log_event("old copy accepted; acknowledged writes may be lost", peer=node)
+        self._context.log_event("old copy accepted", peer=node)
 
     def _broadcast(self, notice: CopyNotice) -> None:
         for peer in sorted(self._peers.up):
