@@ -117,7 +117,7 @@ class Node:
         )
         host = SimpleNamespace(
             config=config,
-            incarnation=1,
+            start_count=1,
             peers=self.peers,
             peer_input=self.peers,
             fast_path=SimpleNamespace(on_frame=self.peers.on_step),

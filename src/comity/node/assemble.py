@@ -658,7 +658,8 @@ class Components:
         proxy_server = ProxyServer(
             *self._common_arguments, self.client_input.dispatch, self.client_input.direct, self.peers
         )
-        self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
+        handlers = self._peer_handlers(proxy_server) | self.old_copies.peer_handlers()
+        self.peer_input = PeerInput(self.context, self.router, self.peers, handlers)
 
     def _peer_handlers(self, proxy_server: ProxyServer) -> dict[int, PeerHandler]:
         """Return the handler of each kind of peer message that is addressed to the node as a whole.
@@ -667,10 +668,9 @@ class Components:
         """
         keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
         if self.config.is_stopped_for_repair:
-            return self.repairs.peer_handlers() | self.old_copies.peer_handlers()
+            return self.repairs.peer_handlers()
         return {
             **self.scrubber.peer_handlers(),
-            **self.old_copies.peer_handlers(),
             **self.repairs.peer_handlers(),
             messages.KIND_ALIVE: ignore,
             messages.KIND_LARGE_REQUEST: decoding_handler(

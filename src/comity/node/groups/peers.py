@@ -125,6 +125,10 @@ class Peers:
     """Receives the events of peer connections."""
     gateway_incarnations: Callable[[], Mapping[int, int]] = dict
     """Returns the lowest valid incarnation of each recorded gateway."""
+    accepted_copies_ns: dict[int, int] = field(default_factory=dict, init=False)
+    """When each peer was accepted on an old copy of its data directory, for want of a majority."""
+    newer_members: set[int] = field(default_factory=set, init=False)
+    """The peers that have just accepted this node as an old copy. It replicates only with them."""
     announced_incarnations: dict[int, int] = field(default_factory=dict)
     """The incarnation in each peer's last `IncarnationNotice`."""
 
@@ -178,9 +182,7 @@ class Peers:
         """
         self.own_state_loss_report = ""
         """A peer's report that this node has lost its state. The node then ignores all peers until it is
-        restarted, or accepted as an old copy, so that it cannot form a quorum with members that have no
-        record of it.
-        """
+        restarted or accepted, so that it cannot form a quorum with members that have no record of it."""
         self._current_and_former_members: set[int] = set()
         """The current and former members, whose votes and acknowledgements may have counted towards
         a quorum.
@@ -191,10 +193,6 @@ class Peers:
         """When each peer last tried to connect without its data. This is only for reports, because that
         attempt may not have been authenticated.
         """
-        self.accepted_copies_ns: dict[int, int] = {}
-        """When each peer was accepted on an old copy of its data directory, for want of a majority."""
-        self.newer_members: set[int] = set()
-        """The peers that have just accepted this node as an old copy. It replicates only with them."""
         self.link_lost_ns: dict[int, int] = {}
         """When the connection to each peer last went down."""
         self.closed_ports: set[int] = set()
