@@ -52,6 +52,14 @@ _DispatchEntry = tuple[Apply, int, int, bool]
 """(handler, minimum argument count, maximum argument count, whether the command writes)."""
 
 
+class RejectedCommand(list[bytes]):
+    """Takes the place of a logged command that only gets `reply`. It is empty, so it has no keys either."""
+
+    def __init__(self, reply: bytes) -> None:
+        super().__init__()
+        self.reply = reply
+
+
 class ReadAbandoned(BaseException):
     """Raised from `Rows.on_progress` to stop a read. It is no error, so no handler of errors catches it."""
 
@@ -177,7 +185,7 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     10, a read is skipped without a reply budget, which is 0 on replicas that do not reply to the client.
     """
     if not args:
-        return _EMPTY_COMMAND
+        return args.reply if isinstance(args, RejectedCommand) else _EMPTY_COMMAND
     entry = LOG_DISPATCH.get(args[0]) or LOG_DISPATCH.get(args[0].upper())
     if entry is None:
         return unknown_command(args)

@@ -23,7 +23,9 @@ def reject_prepares_if_time_has_passed(group: GroupHandle, commands: list[list[b
         if args[0] != two_phase.PREPARE or (prepared := two_phase.decode_prepare(args)) is None:
             continue
         name, participants, _ = prepared
-        if _is_unvoted(group, name) and (error := group.clock_rejection([args])):
+        if group.context.clock_unchecked:  # The transaction runs again once the node knows the time.
+            commands[position] = two_phase.withdrawn(args)
+        elif _is_unvoted(group, name) and (error := group.clock_rejection([args])):
             commands[position] = two_phase.encode_vote_query(name, participants)
             votes[position] = two_phase.CLIENT_ERROR + error[1:]
     return votes

@@ -4,16 +4,16 @@ The time of a log never goes back by itself, and nor does that of a key in a mod
 that were ahead have been corrected, `EXPIREAT now+600` would therefore delete its key. Such a command is
 rejected. Shifting its time instead would make the key outlive it once the log's time is reset.
 
-Every path asks `has_passed_time`. Busy paths ask only while a log is ahead.
+Every path asks `has_passed_time`. Busy paths ask only while a log is ahead. What a node cannot know
+in advance is left to `machine.passed_times`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 
-from comity.formats.errors import FormatError
+from comity.store.bulk.blocks import LOAD, records_in
 from comity.store.commands import migration, patches
 from comity.store.commands.dumps import DUMPS, RESTORE_BLOCK
 from comity.store.commands.one_phase import COMMIT
@@ -21,11 +21,12 @@ from comity.store.commands.transactions import decode_exec
 from comity.store.commands.transfers import ARRIVE, is_part
 from comity.store.commands.two_phase import PREPARE, decode_prepare
 from comity.store.compat.arguments import integer
-from comity.store.errors import CommandError
 from comity.store.rdb.payloads import FOOTER_BYTES
+from comity.store.scripts.effects import EFFECTS, decode_effects
 from comity.store.types.data_type import RdbValue
 from comity.store.types.registry import open_payload
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS
+from comity.store.values.records import split_record
 from comity.store.values.value import HASH
 
 MAX_SKEW_MS = 5_000
@@ -60,8 +61,12 @@ def max_untimed_args(name: bytes, max_args: int) -> int:
 
 def _times_ms(args: Sequence[bytes]) -> Iterator[int]:
     if args and (find := _FINDERS.get(args[0].upper())):
-        with suppress(CommandError, FormatError, IndexError):
+        try:
             yield from find(args)
+        except MemoryError:
+            raise
+        except Exception:  # noqa: BLE001 - a malformed command that stopped one replica would stop all
+            return
 
 
 def _second_argument(unit_ms: int, args: Sequence[bytes]) -> Iterator[int]:
@@ -114,9 +119,15 @@ def _patch(args: Sequence[bytes]) -> Iterator[int]:
     yield from patches.field_deadlines_ms(args[3])
 
 
+def _loaded(args: Sequence[bytes]) -> Iterator[int]:
+    for record in records_in(list(args)):
+        yield split_record(record)[1]
+
+
 def _nested(commands: Iterable[Sequence[bytes]]) -> Iterator[int]:
     for args in commands:
-        yield from _times_ms(args)
+        if args and args[0].upper() not in _CONTAINERS:  # They cannot be nested.
+            yield from _times_ms(args)
 
 
 def _prepared(args: Sequence[bytes]) -> Iterator[int]:
@@ -140,10 +151,16 @@ _CLIENT_FINDERS: dict[bytes, Callable[[Sequence[bytes]], Iterator[int]]] = {
     RESTORE_BLOCK: _restore_block,
 }
 """For each command of clients that may have absolute times, what yields them in Unix milliseconds."""
-_FINDERS = _CLIENT_FINDERS | {
+_CONTAINERS: dict[bytes, Callable[[Sequence[bytes]], Iterator[int]]] = {
     b"CLIENT": _once,
     b"EXEC": lambda args: _nested(decode_exec(list(args))[1]),
+    EFFECTS: lambda args: _nested(decode_effects(list(args))[1]),
     **dict.fromkeys((PREPARE, COMMIT), _prepared),
+}
+_FINDERS = {
+    **_CLIENT_FINDERS,
+    **_CONTAINERS,
+    LOAD: _loaded,
     # A command on keys of several shards runs by the node's clock, and sends each shard the result as these.
     **dict.fromkeys((migration.IMPORT_PART, ARRIVE), _copied_part),
     patches.PATCH: _patch,

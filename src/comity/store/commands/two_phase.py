@@ -102,6 +102,11 @@ def encode_prepare(
     return [PREPARE, header, b"%d" % version, _encode(watches), _encode(commands)]
 
 
+def withdrawn(args: list[bytes]) -> list[bytes]:
+    """Return a prepare request with the `WITHDRAWN_VERSION`."""
+    return [*args[:2], b"%d" % WITHDRAWN_VERSION, *args[3:]]
+
+
 def encoded_commands(args: list[bytes]) -> msgspec.Raw:
     """Return the commands of a prepare request without copying them, for `encode_prepare`."""
     return msgspec.Raw(args[4])

@@ -20,6 +20,7 @@ from comity.store.engines.disk_speed import DiskSpeed
 from comity.store.execution import POSTPONED, execute_nested
 from comity.store.limits import StoreLimits
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
+from comity.store.machine.passed_times import without_passed_times
 from comity.store.machine.state_machine import StateMachine
 from comity.store.machine.storage import UNBOUNDED
 from comity.store.payloads.batches import Answer, Batch
@@ -89,7 +90,7 @@ class ByzantineStateMachine(StateMachine):
         self._advance_applied(index, term)
         self._context.format = max(self._context.format, format_)
         self._reply_bytes_left, self._signed_read_counters = MAX_REPLY_BYTES, (1 << 41, 0, 0)
-        return self._apply_batches(index, stamp_ms, batches)
+        return self._apply_batches(index, stamp_ms, without_passed_times(self._context, stamp_ms, batches))
 
     def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
         batch.commands[:] = [

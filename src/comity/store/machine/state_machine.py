@@ -51,6 +51,7 @@ from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
 from comity.store.machine.long_transaction import LongTransaction
 from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCursor
+from comity.store.machine.passed_times import without_passed_times
 from comity.store.machine.relays import Relays
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
@@ -61,6 +62,7 @@ from comity.store.payloads.batches import (
     MIN_COMPACT_COMMANDS,
     Answer,
     Batch,
+    Proposal,
     decode_batch,
     decode_proposal,
 )
@@ -319,12 +321,12 @@ class StateMachine:
         if proposal.string_bytes or context.limits is not self._replicated_limits:
             limits = self._replicated_limits.with_string_bytes(proposal.string_bytes)
             context.limits = context.clients.limits = limits
-        if proposal.rewind_ttl_ms is not None:
-            self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
-        apply_batches = self._apply_format_1 if index <= self.format_1_until else self._apply_batches
         context.rows.allows_batches = proposal.format >= WITH_LARGE_COLLECTIONS
         context.logged_max_elements = proposal.max_elements or MAX_ELEMENTS
-        answers = apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+        if proposal.stamp_ms < context.now_ms or index <= self.format_1_until:
+            answers = self._apply_unusual(index, proposal)
+        else:
+            answers = self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
         context.logged_max_elements = 0
         if proposal.marker and self.on_marker is not None:
             self.on_marker(proposal.marker)
@@ -339,6 +341,15 @@ class StateMachine:
         footprint.add_deletions(context, context.expiry.stored_keys_due(footprint.now_ms, limit))
         footprint.keys += context.field_expiry.stored_keys_due(footprint.now_ms, limit)
         return footprint
+
+    def _apply_unusual(self, index: int, proposal: Proposal) -> list[Answer]:
+        """Apply an entry whose stamp is behind the log's time, or that is in format 1."""
+        stamp_ms, batches = proposal.stamp_ms, self._decode_batches(proposal.batches)
+        if index <= self.format_1_until:
+            return self._apply_format_1(index, stamp_ms, batches)
+        if proposal.rewind_ttl_ms is not None:
+            self._rewind(index, stamp_ms, proposal.rewind_ttl_ms)
+        return self._apply_batches(index, stamp_ms, without_passed_times(self._context, stamp_ms, batches))
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context

@@ -8,16 +8,27 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 from tests.support.backend_cluster import ENGINE
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client
 from tests.support.queue_cluster import GATEWAY, Queues
 
+from comity.formats.versions import FIRST, WITH_PASSED_TIMES, Formats
 from comity.node import Host
+from comity.node.control.migration.worker import MigrationWorker
 from comity.node.dispatch import clock_votes
 from comity.node.groups.local import LogReplicaBase
+from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, KIND_SYSTEM_CLOCK_REPLY
 from comity.node.txn.lua import runner
-from comity.store.command_table import TABLE
+from comity.store.command_table import INTERNAL, TABLE
+from comity.store.commands.absolute_times import LOG_TIME_AHEAD, max_untimed_args
+from comity.store.commands.two_phase import PREPARE
+from comity.store.engines.memory import MemoryEngine
 from comity.store.introspection.syntax import parse
+from comity.store.machine import passed_times
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 pytestmark = pytest.mark.slow
 
@@ -60,10 +71,12 @@ class Site(Queues):
     """A keyspace whose keys were written while all clocks were ahead by `error_ms`."""
 
     def __init__(self, monkeypatch, shards=3, replication="raft", error_ms=DAY_MS):
-        self.error_ms, set_time = 0, Host.set_time
-        monkeypatch.setattr(
-            Host, "set_time", lambda host, ns, ms, *fast: set_time(host, ns, ms + self.error_ms, *fast)
-        )
+        self.error_ms, self.own_error_ms, set_time = 0, {}, Host.set_time
+
+        def set_wrong_time(host, ns, ms, *fast):
+            set_time(host, ns, ms + self.own_error_ms.get(host.context.node, self.error_ms), *fast)
+
+        monkeypatch.setattr(Host, "set_time", set_wrong_time)
         super().__init__(shards, replication)
         self.clients = {node: Client(self, node) for node in self.hosts}
         self.requests = 0
@@ -125,6 +138,13 @@ class Site(Queues):
         return self.write(reads + ";EXISTS q:{{a}}r;XPENDING q:{{a}}x group;MGET {a} {b} {c}")
 
 
+class SiteBeforeFinalize(Site):
+    """Only the nodes check times here, and not the log's entries."""
+
+    def configured(self, config):
+        return replace(super().configured(config), formats=Formats(FIRST, 14))
+
+
 def check_rejections(site, role, forms=FORMS):
     client, before = site.clients[site.nodes()[role]], site.state()
     for form in forms:
@@ -153,6 +173,161 @@ def test_table_yields_the_known_commands():
 @pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
 def test_time_that_the_log_has_passed_is_rejected_and_changes_nothing(monkeypatch, role):
     check_rejections(Site(monkeypatch), role)
+
+
+def send_through_stale_replica(site, pipelines, restarts=False):
+    """Send each pipeline to a follower that has missed all entries from the time when the clocks were ahead.
+    Return the state before, and the replies to each.
+    """
+    node, number = site.nodes()["follower"], site.group("q:{a}").number
+    site.admin = site.clients[site.nodes()["leader"]]
+    site.withholds = lambda _, peer, group, kind, *__: (peer, group, kind) == (node, number, KIND_CORE)
+    site.set_clocks(DAY_MS)
+    site.write("SET q:{{a}}t 1")
+    site.set_clocks(0)
+    if restarts:
+        site.kill(node)
+        site.start(node)
+        site.run(1000)
+    before, clients = site.state(), [Client(site, node) for _ in pipelines]
+    for client, pipeline in zip(clients, pipelines, strict=True):
+        client.send(*pipeline)
+    site.run(10)
+    assert not site.hosts[node].router.replicas[number].clock_lead_ms()
+    site.release()
+    return before, [client.receive(len(each)) for client, each in zip(clients, pipelines, strict=True)]
+
+
+def check_stale_replica(site, forms, restarts=False):
+    sent = [each for form in forms for each in site.paths(*site.command(form, site.wall_ms + ASKED_MS))]
+    before, replies = send_through_stale_replica(site, [pipeline for _, pipeline in sent], restarts)
+    for (path, pipeline), received in zip(sent, replies, strict=True):
+        assert REMEDY in str(received), f"{pipeline} is not rejected: {path}, {received}"
+    assert site.state() == before
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["cut-off", "restarted"])
+def test_replica_that_has_missed_the_wrong_time_changes_nothing(monkeypatch, restarts):
+    forms = [form for form in FORMS if form[0] != "XCLAIM"]
+    check_stale_replica(Site(monkeypatch, error_ms=0), forms[restarts::2], restarts)
+
+
+def test_entry_of_format_14_is_applied_as_released(monkeypatch):
+    site = SiteBeforeFinalize(monkeypatch, error_ms=0)
+    pipeline = [f"PEXPIREAT q:{{a}}s {site.wall_ms + ASKED_MS}", "EXISTS q:{a}s"]
+    assert send_through_stale_replica(site, [pipeline])[1] == [[1, 0]]
+
+
+def test_malformed_command_in_the_log_stops_no_replica():
+    machine = StateMachine(1, MemoryEngine())
+    names = [name for name in (*TABLE, *INTERNAL) if not max_untimed_args(name, 1)]
+    commands = [[name, *[word] * count] for name in names for word in (b"1", b"\x90") for count in range(6)]
+    machine.apply(1, 1, encode_proposal(2 * DAY_MS, []))
+    (answer,) = machine.apply(2, 1, encode_proposal(DAY_MS, [encode_batch(1, 1, 1, 0, 2, commands)]))
+    assert len(answer.replies) == len(commands)
+
+
+def test_rejection_in_the_log_is_no_change_for_those_who_watch(monkeypatch):
+    site = Site(monkeypatch, error_ms=0)
+    assert site.admin("CONFIG SET notify-keyspace-events KEA") == OK
+    assert site.admin("CONFIG SET q:comity-changes yes") == OK
+    site.run(1000)
+    check_stale_replica(site, FORMS[:1])
+    assert not any(log.machine.command_exception_count for log in site.hosts[1].router.log_replicas())
+
+
+def test_signed_request_is_rejected():
+    cluster = ByzantineCluster(charter_format=WITH_PASSED_TIMES)
+    cluster.run(1000)
+    for step_ms in DAY_MS, -DAY_MS:
+        cluster.wall_ms += step_ms
+        for node in cluster.hosts:
+            cluster.turn(node)
+        cluster.run(1000)
+        assert cluster.order("SET vault:k 1") == b"+OK\r\n"
+    replies = cluster.order(f"PEXPIREAT vault:k {cluster.wall_ms + ASKED_MS}", "EXISTS vault:k")
+    assert replies == LOG_TIME_AHEAD + b":1\r\n"
+
+
+def test_script_at_a_replica_that_has_missed_the_wrong_time_keeps_its_relative_ttl(monkeypatch):
+    site = Site(monkeypatch, error_ms=0)
+    script = ["EVAL", SCRIPT, 2, "q:{a}s", "q:{a}n", "PEXPIRE", "q:{a}s", ASKED_MS]
+    assert send_through_stale_replica(site, [[script]])[1] == [[1]]
+    assert site.write("TTL q:{{a}}s;GET q:{{a}}n") == [ASKED_MS // 1000, b"1"]
+
+
+def test_write_that_was_on_its_way_during_the_correction_is_rejected(monkeypatch):
+    site = Site(monkeypatch)
+    client, before = site.clients[site.nodes()["follower"]], site.state()
+    site.set_clocks(DAY_MS)
+    site.withholds = lambda _, peer, group, kind, *__: kind == KIND_FORWARD
+    client.send(f"PEXPIREAT q:{{a}}s {site.wall_ms + ASKED_MS}")
+    site.set_clocks(0)
+    site.release()
+    assert REMEDY in str(client.receive())
+    assert site.state() == before
+
+
+@pytest.mark.parametrize("change", ["SHARDS 2", "REPLICATION chain"])
+@pytest.mark.parametrize("write", ["SET q:k 1 PX 600000", "HSETEX q:k PX 600000 FIELDS 1 f 1"])
+@pytest.mark.parametrize("is_stored", [False, True], ids=["commands", "records"])
+def test_migration_into_a_log_that_is_ahead_keeps_keys_with_a_ttl(monkeypatch, change, write, is_stored):
+    site = Site(monkeypatch, 1, error_ms=0)
+    source = site.group("q:k")
+    with monkeypatch.context() as paused:
+        paused.setattr(MigrationWorker, "_can_send", lambda _: False)
+        site.set_clocks(DAY_MS)
+        assert site.admin(f"KEYSPACE ALTER q {change}") == OK
+        site.run(1000)
+        site.set_clocks(0)
+        assert not source.clock_lead_ms()
+        assert any(log.clock_lead_ms() for log in site.hosts[1].router.replicas.values() if log.number)
+        site.admin(write)
+        if is_stored:
+            for node in (1, 2, 3):
+                machine = site.hosts[node].router.replicas[source.number].machine
+                (job := machine.begin_flush()).run()
+                machine.end_flush(job)
+    for _ in range(100):
+        if site.group("q:k").number == source.number:
+            site.run(100)
+    assert site.group("q:k").number != source.number
+    assert site.admin("GET q:k" if write.startswith("SET") else "HGET q:k f") == b"1"
+
+
+@pytest.mark.parametrize(("role", "restarts"), [("leader", False), ("follower", True), ("gateway", False)])
+def test_node_whose_own_clock_is_behind_accepts_a_past_time(monkeypatch, role, restarts):
+    site = Site(monkeypatch, error_ms=0)
+    node = site.nodes()[role]
+    site.own_error_ms[node] = -DAY_MS
+    if restarts:
+        site.withholds = lambda _, peer, group, kind, *__: (peer, kind) == (node, KIND_SYSTEM_CLOCK_REPLY)
+        site.kill(node)
+        site.start(node)
+        site.run(500)
+        assert site.hosts[node].router.replicas[site.group("q:{a}").number].clock_lead_ms()
+    paths = dict(site.paths(*site.command(FORMS[0], site.wall_ms - ASKED_MS)))
+    paths["relative"] = [f"MSETEX 2 q:{{a}}n 2 {site.counter(False)}n 2 EX 600"]
+    clients = {path: Client(site, node) for path in paths}
+    for path, pipeline in paths.items():
+        clients[path].send(*pipeline)
+    site.run(20)
+    site.release()
+    for path, pipeline in paths.items():
+        replies = clients[path].receive(len(pipeline))
+        assert len(replies) == len(pipeline)
+        assert not any(isinstance(each, str) for each in replies), (path, replies)
+    assert site.admin("TTL q:{a}n") == 600
+
+
+@pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
+def test_relative_ttl_in_a_script_of_one_shard_is_kept(monkeypatch, role):
+    site = Site(monkeypatch)
+    client = site.clients[site.nodes()[role]]
+    for text in "SET q:{a}s 1 EX 600", "EXPIRE q:{a}s 600", "GETEX q:{a}s PX 600000", "SETEX q:{a}s 600 1":
+        site.admin("PERSIST q:{a}s")
+        assert not isinstance(client(["EVAL", SCRIPT, 2, "q:{a}s", "q:{a}n", *text.split()]), str), text
+        assert client("TTL q:{a}s") == 600
 
 
 @pytest.mark.parametrize("replication", ["chain", "primary-backup"])
@@ -260,4 +435,16 @@ def test_mode_without_a_log_keeps_a_key_that_was_written_in_the_future(monkeypat
 def test_mutant_of_the_guard_is_caught(monkeypatch, replacement):
     monkeypatch.setattr(*replacement)
     with pytest.raises(AssertionError, match="is not rejected"):
-        check_rejections(Site(monkeypatch), "follower", FORMS[:1])
+        check_rejections(SiteBeforeFinalize(monkeypatch), "follower", FORMS[:1])
+
+
+@pytest.mark.parametrize("spares_prepares", [False, True])
+def test_mutant_of_the_check_in_the_log_is_caught(monkeypatch, spares_prepares):
+    checked = passed_times._checked
+    monkeypatch.setattr(
+        passed_times,
+        "_checked",
+        lambda args, *times: args if (args[0] == PREPARE) == spares_prepares else checked(args, *times),
+    )
+    with pytest.raises(AssertionError, match="is not rejected"):
+        check_stale_replica(Site(monkeypatch, error_ms=0), FORMS[:1])

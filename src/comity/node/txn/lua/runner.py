@@ -370,6 +370,9 @@ class ScriptRunner(Commands):
             return overlay.abort_reason
         overlay.begin_command()
         if not self.admission.command_index.by_name[given[0].upper()].runs_script:
+            if overlay.underlying.has_all_keys and (error := group.clock_rejection([given])):
+                overlay.abort_reason = error
+                return error
             overlay.needs_memory |= adds_data(given)
             overlay.set_protocol(connection.protocol)
             track_reads(connection, [given])
