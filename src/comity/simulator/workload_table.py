@@ -239,7 +239,6 @@ _TABLE = (
         simulation=RollbackSimulation,
         violation_flags=("is_rollback",),
         reductions=("faults",),
-        follows_if=(),
     ),
 )
 WORKLOADS = {workload.name: workload for workload in _TABLE}
