@@ -15,7 +15,7 @@ from comity.formats.handshake import find_key_conflicts
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
-from comity.node.status import key_conflicts, quorum
+from comity.node.status import quorum, two_clusters
 from comity.node.status.survey import NO_ADDRESS, Json, Survey, name_nodes
 from comity.observe import integrity
 from comity.observe.absence import UNLINKED
@@ -28,9 +28,9 @@ PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
 LEVELS = (PROBLEM, WARNING, UNKNOWN)
 AVAILABILITY_TOPICS = ("quorum", "nodes", "ports", "disk", "keyspaces")
 _UNSILENCEABLE_TOPICS = (*AVAILABILITY_TOPICS, "clocks", "scrub")
-_KEYS_DIFFER = "cluster-key-differs"
+_TWO_CLUSTERS = "two-clusters"
 _CAUSES = (
-    *(_KEYS_DIFFER, "majority-lost", "quorum-lost", "not-a-member"),
+    *(_TWO_CLUSTERS, "majority-lost", "quorum-lost", "not-a-member"),
     *("node-lost-data", "node-unlinked", "disk-stalled", "node-away"),
 )
 _CONSEQUENCES = ("keyspace-unserved", KEYSPACE_UNAVAILABLE.name, "node-not-ready")
@@ -81,12 +81,12 @@ def find_problems(survey: Survey) -> list[Problem]:
     # Without a majority, no node can be rebuilt or replaced.
     has_no_majority = not names.isdisjoint({"majority-lost", "quorum-lost"})
     overruled = {*_CONSEQUENCES, *(_SERVER_ABSENCES if has_no_majority else ())}
-    if conflict := key_conflicts.describe_key_conflict(survey):
+    if conflict := two_clusters.describe_two_clusters(survey):
         # Earlier releases add advice to their rejection that can lose the data.
         found = [each for each in found if not find_key_conflicts(each.text)]
-        found.append(_problem(PROBLEM, _KEYS_DIFFER, "quorum", "cluster", conflict, key_conflicts.REMEDY))
-        names.add(_KEYS_DIFFER)
-        overruled |= {*_CAUSES} - {_KEYS_DIFFER}
+        found.append(_problem(PROBLEM, _TWO_CLUSTERS, "quorum", "cluster", conflict, two_clusters.REMEDY))
+        names.add(_TWO_CLUSTERS)
+        overruled |= {*_CAUSES} - {_TWO_CLUSTERS}
     if not names.isdisjoint(_CAUSES):
         found = [each._replace(remedy="") if each.name in overruled else each for each in found]
     found += _refusals(survey)  # Their remedies hold beside any other cause.

@@ -331,3 +331,12 @@ def test_node_with_another_cluster_key_may_have_the_only_copy(reports, rejection
     for words in ("only copy", "empty data directories", "restored or recovered", "`comity recover`"):
         assert words in advised.remedy
     assert not any("aside" in each.text + each.remedy for each in found)
+
+
+@pytest.mark.parametrize(("rejected", "name"), [((1, 2), "two-clusters"), ((1,), "node-unlinked")])
+def test_serving_majority_on_other_directories_may_be_a_new_cluster(reports, rejected, name):
+    for peer in rejected:
+        isolate(reports[peer - 1], 3)
+    reports[2].cluster["absences"] = {str(peer): {"cause": "lost-data", "text": "so"} for peer in rejected}
+    change(reports[2], ready=False, health="no leader")
+    assert [each.name for each in judge(reports).problems if each.remedy] == [name]
