@@ -13,7 +13,7 @@ class Refusal(StrEnum):
     """The values of `Availability.cause`. Of several that hold, the first is reported."""
 
     NODE = "node"
-    """The node is starting, stopping, stalled or no member, or cannot write its audit log."""
+    """The node is starting, stopping, stalled, outdated or no member, or cannot write its audit log."""
     BACKEND = "backend"
     REPLICAS = "replicas"
     DISK = "disk"

@@ -43,7 +43,7 @@ PASSING = ("INDETERMINATE", *(f"TRYAGAIN {text}" for text in RETRIES))
 LASTING = {
     Refusal.NODE: (
         *("LOADING", "MISCONF the audit log", "CLUSTERDOWN the disk of this node is stalled"),
-        "CLUSTERDOWN this node is not a member",
+        *("CLUSTERDOWN this node is not a member", "CLUSTERDOWN this node runs on an old copy"),
         "TRYAGAIN this node is stopping",
     ),
     Refusal.BACKEND: ("CLUSTERDOWN external backend", "CLUSTERDOWN the engine"),
