@@ -172,7 +172,9 @@ class OldCopies:
         """Note that a node runs on a copy, and accept all known copies if no majority is left."""
         self._known[node] = self._context.now_ns
         copies = [each for each in sorted(self._known) if self._is_known_copy(each)]
-        if self._leaves_no_majority(copies + self._just_accepted()):
+        # A node that this process has never counted may be a late part of the same restore.
+        earlier = [] if node in self._peers.last_handshake_ns else self._just_accepted()
+        if self._leaves_no_majority(copies + earlier):
             for each in copies:
                 if each in self._refused:  # Only then is this node known to be the newer one.
                     self._electing_until_ns[each] = self._context.now_ns + ELECTION_WAIT_NS

@@ -184,6 +184,21 @@ def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data
 
 
 @pytest.mark.slow
+def test_single_copy_is_refused_just_after_copies_were_accepted():
+    cluster, copies = Machines(), {}
+    for node in (1, 2, 3):
+        cluster.write(node)
+        copies[node] = cluster.snapshot(node)
+    cluster.roll_back(copies)
+    cluster.wait_until_ready(1, 2, 3)
+    copy = cluster.snapshot(3)
+    cluster.write("new")
+    cluster.roll_back({3: copy})
+    cluster.pass_time(2000)
+    assert cluster.is_refused(3)
+
+
+@pytest.mark.slow
 def test_copies_are_accepted_when_no_single_member_knows_of_both():
     cluster, copies = Machines(), {}
     for node in (1, 2, 3):
