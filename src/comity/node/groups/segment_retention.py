@@ -61,18 +61,17 @@ class SegmentRetention:
     readers: Callable[[], Readers]
     _hold_until_ns: int = 0
     _clock_base_ms: int | None = None
-    _clock_step_ms: int | None = None
-    """The monotonic time of the wall clock's last step."""
+    _clock_step_ms: int = 0
+    """The monotonic time of the wall clock's last step, or of the start, before which it may have stepped."""
 
     def _is_age_known(self, age_ms: int) -> bool:
         """Return whether a segment that seems this old really is. One from before a step may be younger."""
-        step_ms = self._clock_step_ms
-        return step_ms is None or self.context.now_ns // MILLISECOND_NS - step_ms >= age_ms
+        return self.context.now_ns // MILLISECOND_NS - self._clock_step_ms >= age_ms
 
     def _note_clock_step(self) -> None:
         now_ms = self.context.now_ns // MILLISECOND_NS
         before_ms, self._clock_base_ms = self._clock_base_ms, self.context.wall_ms - now_ms
-        if before_ms is not None and abs(self._clock_base_ms - before_ms) > CLOCK_STEP_MS:
+        if before_ms is None or abs(self._clock_base_ms - before_ms) > CLOCK_STEP_MS:
             self._clock_step_ms = now_ms
 
     def update(self, groups: Iterable[Replica], room_bytes: int) -> None:

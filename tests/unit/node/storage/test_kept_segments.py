@@ -48,10 +48,12 @@ def test_new_segment_displaces_those_beyond_a_limit(kept, limits, oldest):
 
 
 @pytest.mark.parametrize("step_ms", [-3 * HOLD_MS, 3 * HOLD_MS])
-def test_step_of_the_clock_does_not_age_the_segments(kept, step_ms):
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_step_of_the_clock_does_not_age_the_segments(kept, step_ms, is_restarted):
     context = Mock(now_ns=0, wall_ms=5)
     retention = SegmentRetention(context, Mock(kept=kept), lambda: Readers(exist=True, is_server_away=True))
-    retention.update([], 99)
+    if not is_restarted:
+        retention.update([], 99)
     for passed_ms, expired in ((0, 0), (HOLD_MS - 10, 0), (HOLD_MS, 4)):
         context.now_ns, context.wall_ms = passed_ms * 1_000_000, 5 + step_ms + passed_ms
         retention.update([], 99)
