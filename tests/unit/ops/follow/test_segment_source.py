@@ -197,6 +197,22 @@ def test_standby_continues_through_snapshots_compaction_expiry_and_a_new_run(mir
 
 
 @pytest.mark.slow
+def test_standby_does_not_return_to_an_earlier_run_when_the_latest_is_lost(mirror):
+    backup = mirror.backup
+    backup.do("SET", "a", 1)
+    mirror.catch_up()
+    backup.do("SET", "a", 2)
+    backup.do("CONFIG", "SET", SESSION_ID_SETTING, "second")
+    backup.taker = BackupCapture(backup, ["1"], Packer("second", backup._write), Progress)
+    mirror.catch_up()
+    backup.archive.delete([name for name in backup.archive.list_packs() if name.run == "second"])
+    for _ in range(5):
+        mirror.receive()
+        mirror.apply()
+    assert mirror.data == {(0, b"a"): b"2"}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_standby_loads_a_continued_run_again_only_if_it_has_a_superseded_segment(mirror, is_lost):
     backup = mirror.backup

@@ -35,6 +35,8 @@ class TargetOrigin:
         self._backup_clock_ms = backup_clock_ms or (lambda: time.time_ns() // 1_000_000 + 1)
         self._hurry_until_s, self._delivered_s = 0.0, time.monotonic()
         self._delivered: PackName | None = None
+        self._passed: set[PackName] = set()
+        """The segments of earlier runs. They are no news if the latest run is lost or unreadable."""
         self._received: PackName | None = None
         """The last segment that was put into the inbox."""
         self._run_suffix = ""
@@ -61,7 +63,7 @@ class TargetOrigin:
         if last is not None and any(name.run == last.run for name in points):
             points.append(last)  # The listing may have missed it.
         newest = self._newest(points)
-        if newest is None or newest == last:
+        if newest is None or newest == last or newest in self._passed:
             silence = NO_NEW_POINTS if time.monotonic() > self._delivered_s + SILENCE_S else ""
             self.problem = silence if last else "the backup has no complete recovery point yet"
             return
@@ -84,6 +86,7 @@ class TargetOrigin:
         if pack.moment is None:
             raise BackupError(f"{archive.url}/{newest} contains no recovery point")
         inbox.deliver(newest._replace(run=newest.run + self._run_suffix), pack.moment)
+        self._passed = {name for name in points if name.run != newest.run}
         self._delivered, self._delivered_s, self.problem = newest, time.monotonic(), ""
 
     def _newest(self, names: Iterable[PackName]) -> PackName | None:
