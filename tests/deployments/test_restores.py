@@ -14,10 +14,12 @@ from tests.deployments.truth import call, check_keys
 
 from comity.backup.archive import Archive
 from comity.backup.errors import format_time
-from comity.backup.targets import target_at
+from comity.backup.targets import local_path_of, target_at
+from comity.ops.deploy.target_access import key_file
 from comity.ops.hosts.creation import create_directory
 from comity.ops.hosts.layout import NODE_SERVICE
 from comity.ops.profile import has_profile, profile_path
+from comity.server.encryption import load_master_key
 
 pytestmark = pytest.mark.slow
 FIRST, SECOND, SPARE = ADDRESSES[:3]
@@ -98,6 +100,30 @@ def test_failed_restore_keeps_the_cluster_and_the_recorded_backup_host(operator)
     check_keys([FIRST], {"key-1"})
     assert json.loads((life.secrets / "ssh.json").read_text())["backup"].endswith(FIRST)
     assert SECOND not in (life.secrets / "deployment.json").read_text()
+
+
+@pytest.mark.parametrize("flaw", ["missing segment", "run from the future"])
+def test_blank_host_restores_the_latest_sound_point_of_several_runs(operator, flaw):
+    life, folder = operator.life, local_path_of(operator.target)
+    operator.write(FIRST, "key-1")
+    assert not comity("backup", "stop").returncode
+    time.sleep(5)
+    archive = Archive(target_at(operator.target), load_master_key(f"file:{key_file(life.secrets)}"))
+    shift_ms = 86_400_000 if flaw == "run from the future" else -60_000
+    for name in archive.list_packs():
+        copy = name._replace(run="0", at_ms=name.at_ms and name.at_ms + shift_ms, idle_until_ms=0)
+        archive.write_pack(copy, archive.encode(str(copy), archive.read_pack(name)))
+    operator.run("install", "--backup", operator.target)
+    for key in ("key-2", "key-3", "key-4"):
+        operator.write(FIRST, key)
+    operator.lose_everything()
+    keys = {"key-1", "key-2", "key-3", "key-4"}
+    if flaw == "missing segment":
+        listing = archive.list_packs()
+        (folder / str(next(name for name in listing if "key-3" in str(archive.read_pack(name))))).unlink()
+        keys -= {"key-3", "key-4"}
+    operator.run("restore")
+    check_keys([FIRST], keys)
 
 
 def test_new_secrets_with_the_old_backup_key_restore_without_the_old_ca(operator):

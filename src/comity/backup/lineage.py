@@ -16,10 +16,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.backup.archive import Archive, restorable_spans
+from comity.backup.archive import Archive, restorable_points, restorable_spans
 from comity.backup.errors import BackupError
-from comity.backup.format import DATA
+from comity.backup.format import DATA, WHOLE
+from comity.backup.point_order import newest_recovery_point
 from comity.backup.targets import target_at
+from comity.replica import NEVER
 
 LINK_PREFIX = "successor-"
 STAMP_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -53,6 +55,8 @@ class Generation(NamedTuple):
     """The ranges that can be restored."""
     last_numbers: tuple[tuple[str, int], ...] = ()
     """The ID of each run, and the number of its last recovery point."""
+    is_last_restorable: bool = True
+    """Whether the last complete recovery point has all its segments."""
 
     def is_ahead_of(self, copy: Generation) -> bool:
         """Return whether this is a later state of the same backup than `copy`."""
@@ -93,7 +97,8 @@ def read_generation(archive: Archive) -> Generation:
     points = [name for name in listing if name.kind != DATA]
     times, numbers = [name.at_ms for name in points] or [0], {name.run: name.number for name in points}
     links, spans = read_links(archive, archive.target.sizes()), tuple(restorable_spans(listing))
-    return Generation(archive.url, min(times), times[-1], links, spans, tuple(numbers.items()))
+    is_restorable = newest_recovery_point(listing, NEVER, WHOLE) in restorable_points(listing)
+    return Generation(archive.url, min(times), times[-1], links, spans, tuple(numbers.items()), is_restorable)
 
 
 def latest_among(generations: Collection[Generation], known: str) -> list[Generation]:

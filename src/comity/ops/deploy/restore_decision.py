@@ -308,8 +308,10 @@ def recovery_point_ms(situation: Situation, request: Request, start: Start, sour
     if spans_ms is None or (request.partial and at_ms):
         return at_ms
     chosen_ms = choose_time_ms(start.source, spans_ms, at_ms)
-    # A listing lacks the log positions that order several runs, so the restore itself must find the latest.
-    is_unordered = seen.spans_ms is None and start.found and len(start.found.generation.last_numbers) > 1
-    return (
-        None if is_unordered and (at_ms is None or all(last < at_ms for _, last in spans_ms)) else chosen_ms
-    )
+    if seen.spans_ms is None and start.found and (at_ms is None or all(last < at_ms for _, last in spans_ms)):
+        # A listing lacks the log positions that order several runs, so the restore itself finds the latest
+        # point. It does not go back past a damaged one: the plan must show such a loss.
+        listed = start.found.generation
+        if len(listed.last_numbers) > 1 and listed.is_last_restorable:
+            return None
+    return chosen_ms
