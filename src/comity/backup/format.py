@@ -220,7 +220,8 @@ class Pack(msgspec.Struct, frozen=True, array_like=True):
     """The name of the segment that this one continues, if it is known."""
     min_position: int = 0
     """With a recovery point, a log position beyond those that the target had when the process started. It
-    orders the runs of a cluster that has gone back to older disks.
+    orders the runs of a cluster that has gone back to older disks. Releases before 0.7 skip it, so it is
+    written in every format.
     """
 
 

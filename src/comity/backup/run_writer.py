@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.backup.format import Pack, PackName
 from comity.backup.point_order import log_position
 from comity.backup.spool import Spool
-from comity.formats.versions import WITH_CONTINUED_BACKUPS, WITH_ORDERED_BACKUP_RUNS
+from comity.formats.versions import WITH_CONTINUED_BACKUPS
 
 
 class RunWriter:
@@ -41,7 +41,7 @@ class RunWriter:
             pack = replace(pack, previous=self._previous)
             if pack.moment is not None:
                 pack = replace(pack, cluster=self._spool.archive.cluster, earlier_bytes=self._total_bytes)
-        if pack.moment is not None and pack.format >= WITH_ORDERED_BACKUP_RUNS:
+        if pack.moment is not None:
             pack = replace(pack, min_position=self.min_position)
         self.last_position = max(self.last_position, log_position(pack) or 0)
         self.count({name: self._spool.add(name, pack)})

@@ -95,6 +95,8 @@ class Service:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
         self._seeds, self._session = seeds, run
         self._begin_run(run)
+        self._is_placed = False
+        """Whether the writer's `min_position` is beyond those of all earlier runs."""
         self._stop_by_s = 0.0
         self._unread: list[PackName] = []
         self.stopping: bool = False
@@ -190,19 +192,28 @@ class Service:
         self._continue(self._find_continuation())
 
     def _find_continuation(self) -> Continuation | None:
-        archive = self.spool.archive
+        archive, found = self.spool.archive, None
         try:
             if self.verifications.record.error or self._earlier.refuted:
                 raise BackupError("the last test restore failed")
-            return find_continuation(self.spool)
+            found = find_continuation(self.spool)
         except BackupError as error:
             self.report(f"copying all data again: {error}")
-            return None
-        finally:
-            with suppress(BackupError):
-                self._writer.min_position = next_position(
-                    archive.last_listing or archive.list_packs(), archive.position_of
-                )
+        with suppress(BackupError):
+            listing = archive.last_listing if found else archive.list_packs()
+            self._writer.min_position = next_position(listing, archive.position_of)
+            self._is_placed = not self.spool.pending_bytes
+        return found
+
+    def _place_after_earlier_runs(self) -> None:
+        """Learn the positions of the other runs, if the target was unavailable or incomplete at the start."""
+        archive, point = self.spool.archive, self.spool.newest_point
+        if self._is_placed or point is None or point.run != self.packer.run:
+            return
+        with suppress(BackupError):
+            self._writer.min_position = next_position(archive.list_packs(), archive.position_of)
+            self._is_placed = True
+            self.packer.end_idle_period()
 
     def _continue(self, found: Continuation | None) -> None:
         if found is None:
@@ -332,6 +343,7 @@ class Service:
         while not self._ended.is_set():
             self._check_now.clear()
             self.check_target()
+            self._place_after_earlier_runs()
             self._check_now.wait(min(self._watch.interval_s, self.plan.keep_s / 2))
 
     def _verify(self) -> None:

@@ -11,10 +11,11 @@ from tests.support.backup_cluster import image_contents
 from tests.support.memory_client import OK
 from tests.unit.backup.service_site import Site, open_site
 
-from comity.backup import housekeeping, point_ages, run_writer, service
+from comity.backup import housekeeping, point_ages, service
 from comity.backup.archive import Archive, restorable_points
 from comity.backup.capture import BackupCapture
 from comity.backup.clock import ClusterClock
+from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE
 from comity.backup.inventory import take_inventory
 from comity.formats.versions import FIRST, SUPPORTED, Formats
@@ -108,7 +109,9 @@ class Life(Site):
         self._restart_node(
             lambda at: saved.update(deepcopy({"segments": at.segments, "engines": at.engines}))
         )
-        self.write(40)
+        for number in range(40):  # The key may be outside the metadata log.
+            self.backup.do("CONFIG", "SET", "slowlog-max-len", 100 + number)
+        self.write()
         self.check()
         self.restart(lambda: self._restart_node(lambda at: vars(at).update(saved)), "keys differ")
         self.data = data
@@ -141,7 +144,7 @@ class Life(Site):
             lambda: self.restart(step_used),
             self.restart_ahead_and_correct,
             step_used,
-            step_used if self.has_old_nodes else self.roll_the_cluster_back,
+            self.roll_the_cluster_back,
         ]
         self.start()
         self.check()
@@ -212,6 +215,23 @@ def test_restores_have_the_last_state_and_young_points_stay(tmp_path, monkeypatc
     live(tmp_path, monkeypatch, seed)
 
 
+def test_new_run_of_a_rolled_back_cluster_is_the_latest_after_an_outage_at_its_start(tmp_path, monkeypatch):
+    with open_site(tmp_path, monkeypatch, Life, seed=0) as life:
+        life.start()
+        life.check()
+        life.roll_the_cluster_back()
+        life.check()
+        life.stop(5)
+        life.write()
+        with monkeypatch.context() as patch:
+            patch.setattr(life.target, "sizes", Mock(side_effect=TargetError("timed out")))
+            life.start()
+            life.sleep(3)
+        assert "copying all data again: timed out" in life.log
+        life.sleep(KEEP_S / 2)
+        life.check()
+
+
 def latest_by_time(names, at_ms, *kinds):
     fitting = [name for name in names if name.kind in kinds and name.at_ms <= at_ms]
     return max(fitting, key=lambda name: name.at_ms)
@@ -224,7 +244,7 @@ def own_times(names, _):
 MUTANTS = {
     "points ordered by time": (backup_common, "newest_recovery_point", latest_by_time),
     "runs ordered by time": (Archive, "position_of", lambda *_: None),
-    "rolled-back log decides": (run_writer, "WITH_ORDERED_BACKUP_RUNS", SUPPORTED.newest + 1),
+    "rolled-back log decides": (service, "next_position", lambda *_: 0),
     "next run sorts first": (service, "following_run", lambda run: f"a{run}"),
     "time of this machine": (ClusterClock, "follow", lambda *_: None),
     "run from the future goes on": (service.Service, "_leave_run_from_the_future", lambda _: None),
