@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.memory_client import started
+from tests.support.memory_client import OK, Client, started
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_STOPPED_CLOCKS, Formats
 from comity.node.txn.lua import long_scripts
@@ -85,3 +85,61 @@ def test_search_waits_and_finds_no_document_that_expires_during_the_stop(level):
     cluster.send(node, reader, ("COMITY.CONSISTENCY", level), ("FT.SEARCH", "index", "*"))
     cluster.run(120)
     assert cluster.received(node, reader) == b"+OK\r\n*1\r\n:0\r\n"
+
+
+def stopped_in(mode, shards=1, is_function=False):
+    """Return a cluster, a leader of a keyspace and a client of the next node, whose script has stopped the
+    time of that keyspace.
+    """
+    cluster = started()
+    admin = Client(cluster)
+    assert admin(f"KEYSPACE CREATE cache REPLICATION {mode} REPLICAS 3 SHARDS {shards}") == OK
+    cluster.run(500)
+    replica = next(each for each in cluster.hosts[1].router.replicas.values() if "cache" in each.name)
+    source = COUNT.replace("'k*'", "'cache:k*'").replace("'count'", "KEYS[1]")
+    library = f"#!lua name=sweeps\nredis.register_function('count', function(KEYS) {source} end)"
+    assert admin(("FUNCTION", "LOAD", library)) == b"sweeps"
+    start_ms = cluster.wall_ms + 20
+    admin.pipeline(*[f"SET cache:k{number} 1 PXAT {start_ms + 10 * number}" for number in range(60)])
+    client = Client(cluster, replica.leader % 3 + 1)
+    client.send((*(("FCALL", "count") if is_function else ("EVAL", source)), 1, "cache:count"))
+    for _ in range(300):
+        if replica.guards_expiry:
+            cluster.run(50)
+            return cluster, replica.leader, client
+        cluster.run(1)
+    raise AssertionError("the script does not stop the time")
+
+
+@pytest.mark.parametrize(("mode", "shards"), [("chain", 1), ("primary-backup", 2)])
+def test_function_finishes_in_other_modes_and_no_node_shows_an_expired_key(mode, shards):
+    cluster, leader, client = stopped_in(mode, shards, is_function=True)
+    cells = [
+        (key, cell[2])
+        for replica in cluster.hosts[leader].router.replicas.values()
+        for number in range(60)
+        if (cell := replica.machine.context.cell(key := b"cache:k%d" % number))
+    ]
+    key = next(key for key, expires_ms in cells if expires_ms < cluster.wall_ms)
+    readers = [Client(cluster, node) for node in cluster.hosts]
+    for reader in readers:
+        reader.send("COMITY.CONSISTENCY eventual", ("GET", key))
+    assert client.receive(within_ms=200) == [OK]
+    assert [reader.receive(2) for reader in readers] == [[OK, None]] * 3
+
+
+@pytest.mark.parametrize(("shards", "kind"), [(1, "SCRIPT"), (2, "SCRIPT"), (2, "FUNCTION")])
+def test_kill_at_another_node_ends_the_stop(shards, kind):
+    cluster, leader, client = stopped_in("raft", shards, is_function=kind == "FUNCTION")
+    other = Client(cluster, leader)
+    assert other(f"{kind} KILL") == OK
+    assert client.receive() == [f"ERR Script killed by user with {kind} KILL: nothing was done"]
+    assert other("SET cache:count 0", within_ms=20) == OK
+    assert other(f"{kind} KILL").startswith("NOTBUSY")
+
+
+def test_leader_that_crashes_during_a_stop_holds_no_writes_after_the_script():
+    cluster, leader, client = stopped_in("raft")
+    cluster.kill(leader)
+    assert client.receive() == [OK]
+    assert client.pipeline("SET cache:count 0", within_ms=20) == [OK]

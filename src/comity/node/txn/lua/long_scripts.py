@@ -6,7 +6,7 @@ limits, its writes are discarded and it starts again here, in an interpreter of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from comity.formats import resp
@@ -59,6 +59,8 @@ class LongScript:
     """The client's command, for FUNCTION STATS."""
     is_ready: Callable[[], bool] = lambda: True
     """Returns False while the first slice has to wait even after `start_ns`."""
+    stopped_groups: Collection[int] = ()
+    """The groups whose time it has stopped, if it runs on fetched keys."""
     interruption: bytes = b""
     """The error reply with which the script is to be aborted, or empty to let it continue."""
     lua: Lua | None = None
@@ -171,11 +173,16 @@ class LongScripts:
         # Earlier releases ignored this setting, and stored any text for it.
         threshold = context.settings.text("busy-reply-threshold")
         threshold_ns = int(threshold) * MILLISECOND_NS if threshold.isdecimal() else 0
+        is_function = not finished and script.is_function
+        # The clients that it delays may be at any node, so a kill must find it from there.
+        for number in script.stopped_groups:
+            if all(each.group_id != number for each in self.running):
+                self.statuses.update(number, is_running=not finished, is_function=is_function)
         if script.group_id is not None:
             self.statuses.update(
                 script.group_id,
                 is_running=not finished,
-                is_function=not finished and script.is_function,
+                is_function=is_function,
                 is_busy=not finished and 0 < threshold_ns <= context.now_ns - script.start_ns,
             )
         if finished:

@@ -101,9 +101,9 @@ class ScriptStatuses:
         for txn in [txn for txn in self._stops if txn.request.done]:
             self.resume_clocks(txn)
 
-    def stops_clocks(self, txn: Transaction) -> bool:
-        """Return whether a transaction's current run has asked for the time to be stopped."""
-        return txn in self._stops
+    def groups_stopped_by(self, txn: Transaction) -> Collection[int]:
+        """Return the groups whose time a transaction's current run has asked to be stopped."""
+        return self._stops.get(txn, (0, ()))[1]
 
     def is_clock_stopped(self, number: int) -> bool:
         """Return whether a run on any node has asked for a group's time to be stopped."""
@@ -181,7 +181,9 @@ class ScriptStatuses:
         """Recompute the errors with which a group rejects reads and writes, and wake those who wait."""
         context, own = self.context, self._own.get(number, IDLE)
         holds = [
-            each for each in self._statuses_in(number).values() if each.holds_writes or each.has_stopped_clock
+            status
+            for node, status in self._statuses_in(number).items()
+            if status.holds_writes or (status.has_stopped_clock and node in self.peers.up)
         ]
         read = write = busy_error(own.is_function) if own.is_busy else None
         if holds and write is None:
