@@ -61,5 +61,8 @@ def test_cluster_starts_from_three_copies_and_a_single_copy_is_refused_until_reb
         until("the refusal", lambda: "outdated" in (third.status() or {}).get("health", ""))
         assert "comity rebuild" in (third.status() or {})["health"]
         assert "old copy" in third.call("SET", "key", "lost")
+        assert "stopped process" in output_of("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        third.wait_exit()
+        third.start()
         output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
         until("the rebuilt node's data", lambda: third.call("GET", "key") == b"kept")
