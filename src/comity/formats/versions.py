@@ -24,7 +24,9 @@ format what is new in it
 14     CLIENT ONCE transactions can share a session, and need no two-phase commit in one shard;
        the catalogue records gateways; a shared lock on expired data blocks reads;
        validation notices expired hash fields and listed keys before they are reclaimed
-15     nothing yet
+15     incarnations rise by random steps; members record each other's progress; a script can
+       stop a shard's clock; an entry rejects a time that only its log has passed; a backup's
+       runs are ordered by log position
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -155,8 +157,8 @@ WITH_CONTINUED_BACKUPS = 13
 WITH_TRANSACTION_SESSIONS = 14
 WITH_GATEWAYS = 14
 WITH_LOCKED_EXPIRY = 14
-WITH_RANDOM_INCARNATIONS = 15
 
+WITH_RANDOM_INCARNATIONS = 15
 WITH_STOPPED_CLOCKS = 15
 WITH_PROGRESS_RECORDS = 15
 WITH_PASSED_TIMES = 15
