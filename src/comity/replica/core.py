@@ -84,6 +84,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `may_stage_resync`: returns whether the cluster format lets a gossip replica stage a state transfer,
       report that it is empty, and store that its membership is unconfirmed.
     - `may_offer_ballots`: returns whether the cluster format has the messages of Paxos catch-up.
+    - `may_be_old_copy`: whether the node has restarted on a disk that could have been rolled back.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -105,6 +106,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     backlog_room_bytes: Callable[[], int] = int
     may_stage_resync: Callable[[], bool] = _allowed
     may_offer_ballots: Callable[[], bool] = _allowed
+    may_be_old_copy: bool = False
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

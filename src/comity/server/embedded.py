@@ -605,7 +605,11 @@ class Embedded:
             await asyncio.wait((failed, closed), return_when=asyncio.FIRST_COMPLETED)
             if forming is not None:
                 forming.cancel()
-            if node.restart_due or (driver.fatal is not None and node.order_repair(None)):
+            if driver.host.incarnations.is_restarting:
+                self.over = CommandError(
+                    "FAILED open the store again, because its directory may be an old copy: nothing was done"
+                )
+            elif node.restart_due or (driver.fatal is not None and node.order_repair(None)):
                 self.over = CommandError("FAILED open the store again, to repair its data: nothing was done")
             elif driver.fatal is not None:
                 self.over = CommandError(f"FAILED the embedded node failed: {driver.fatal}: nothing was done")

@@ -25,6 +25,7 @@ from comity.protocols.gossip.records import (
     encode,
 )
 from comity.protocols.gossip.requests import ClientRequests
+from comity.protocols.gossip.rollback import RollbackCheck
 from comity.protocols.gossip.salvage import RETIRED, Salvage
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.staging import Staging
@@ -93,7 +94,8 @@ class GossipCore(RegisterCore):
         )
         """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
         self.broadcast = CausalBroadcast(self.exchange, self.clock)
-        self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects)
+        self.rollback = RollbackCheck(self.membership)
+        self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects, self.rollback)
 
     # -- lifecycle
 
@@ -110,6 +112,7 @@ class GossipCore(RegisterCore):
         metadata = self.metadata
         self.report.remember("start", now_ns, metadata.view.epoch, metadata.counter)
         self.incoming.start(now_ns)
+        self.rollback.start(now_ns)
         self.view(now_ns, self.context.view)
         self.exchange.pull_from_all(now_ns)
 
@@ -119,6 +122,8 @@ class GossipCore(RegisterCore):
         if now_ns >= self.staging.deadline_ns:
             self.staging.step(now_ns)
             self.requests.recheck_waiting = True
+        if now_ns >= self.rollback.deadline_ns:
+            self.rollback.deadline_ns, self.requests.recheck_waiting = NEVER, True
         if now_ns >= self.exchange.round_deadline_ns:
             self.begin_round(now_ns)
         if now_ns >= self.exchange.retry_deadline_ns:
@@ -132,6 +137,7 @@ class GossipCore(RegisterCore):
             self.exchange.retry_deadline_ns,
             self.incoming.deadline_ns,
             self.staging.deadline_ns,
+            self.rollback.deadline_ns,
         )
 
     def take(self, now_ns: int) -> Effects:
@@ -156,7 +162,9 @@ class GossipCore(RegisterCore):
             self.disk.put(UNCONFIRMED_KEY, None if self.stored_confirmed else b"1")
         if now_ns >= self.incoming.deadline_ns:
             self.exchange.request_next_chunk(now_ns)
-        for peer, message in self.exchange.messages(now_ns, published):
+        for peer, message in self.exchange.messages(
+            now_ns, None if self.rollback.withholds_writes else published
+        ):
             self.send(peer, message)
         if self.metadata_dirty:
             self.metadata.stamp = self.clock.time.pack()
@@ -209,7 +217,9 @@ class GossipCore(RegisterCore):
         else:
             self.learn_admissions(now_ns, message)
             if self.has_forgotten_writes(message):
-                self.reset_replica(now_ns)
+                peer.reported_vector = dict(message.vector)  # It shows which origins are taken.
+                self.reset_replica(now_ns, shared_writes=self.rollback.counter_at_start)
+            self.rollback.on_heard(now_ns, sender)
             peer.on_message(now_ns, message)
             fenced = self.membership.is_fenced(peer)
             peer.ready = message.ready and not fenced
@@ -221,11 +231,11 @@ class GossipCore(RegisterCore):
                 self.on_gossip(now_ns, peer, message)
 
     def has_forgotten_writes(self, message: Gossip) -> bool:
-        """Return True if a peer has more writes of this replica than it has made, so that its disk has gone
+        """Return True if a peer has more writes of this replica than it has sent, so that its disk has gone
         back. Its next writes would be dropped as duplicates.
         """
-        metadata = self.metadata
-        return metadata.joined > 0 and dict(message.vector).get(metadata.origin, 0) > metadata.counter
+        reported = dict(message.vector).get(self.metadata.origin, 0)
+        return self.metadata.joined > 0 and reported > self.rollback.shared_writes
 
     def on_gossip(self, now_ns: int, peer: Peer, message: Gossip) -> None:
         """Apply the batches and state chunk in a peer's message, and record its version vector and
@@ -314,13 +324,17 @@ class GossipCore(RegisterCore):
         self.metadata.joined = self.metadata.view.epoch
         self.metadata_dirty = self.requests.recheck_waiting = True
 
-    def reset_replica(self, now_ns: int) -> None:
-        """Reset this replica: start replacing its state with a peer's, and write under a new origin ID."""
+    def reset_replica(self, now_ns: int, shared_writes: int | None = None) -> None:
+        """Reset this replica: start replacing its state with a peer's, and write under a new origin ID.
+
+        The peers have `shared_writes` of its writes; by default, as many as they have reported.
+        """
         metadata, epoch, peers = self.metadata, self.metadata.view.epoch, self.membership.peers.values()
         self.report.remember("start over", epoch)
         self.context.note("gossip.start_over", epoch=epoch)
-        seen = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
-        metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
+        if shared_writes is None:
+            shared_writes = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
+        metadata.discarded += max(self.vector.get(metadata.origin, 0) - shared_writes, 0)
         self.requests.fail_unanswered(
             "this node was removed from the keyspace or rolled back, and is resetting its replica"
         )
@@ -337,8 +351,11 @@ class GossipCore(RegisterCore):
         metadata.stable = {}
         metadata.joined = metadata.counter = 0
         # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
-        # bits still identify this node.
-        metadata.origin = (max(epoch, (metadata.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
+        # bits still identify this node. After a rollback, only the peers know the IDs that it has used.
+        reported = (origin for peer in self.membership.peers.values() for origin in peer.reported_vector)
+        last = max([metadata.origin, *(each for each in reported if each % (1 << NODE_BITS) == self.node)])
+        metadata.origin = (max(epoch, (last >> NODE_BITS) + 1) << NODE_BITS) | self.node
+        self.rollback.on_new_origin()
         self.membership.confirmed = True
         self.membership.reset_peers()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
 from comity.protocols.gossip.records import NODE_MASK
+from comity.protocols.gossip.rollback import RollbackCheck
 from comity.protocols.gossip.vectors import Counts, decode_token, dominates
 from comity.replica import (
     CAUSAL,
@@ -42,7 +43,10 @@ LEVEL_TOO_STRONG_MESSAGE = (
 class ClientRequests:
     """Executes the operations of this node's clients on the local state."""
 
-    def __init__(self, broadcast: CausalBroadcast, pending_acks: PendingAcks, effects: Effects) -> None:
+    def __init__(
+        self, broadcast: CausalBroadcast, pending_acks: PendingAcks, effects: Effects, rollback: RollbackCheck
+    ) -> None:
+        self.rollback = rollback
         self.broadcast, self.pending_acks, self.effects = broadcast, pending_acks, effects
         self.options, self.metadata, self.vector = broadcast.options, broadcast.metadata, broadcast.vector
         self.states, self.semantics, self.clock = broadcast.states, broadcast.semantics, broadcast.clock
@@ -100,7 +104,11 @@ class ClientRequests:
         )
         if operation.level == EVENTUAL and not operation.writes:
             return True
-        return is_merged and self.membership.ready and self.session_covered(seen)
+        return is_merged and self.is_serving and self.session_covered(seen)
+
+    @property
+    def is_serving(self) -> bool:
+        return self.membership.ready and not self.rollback.holds_clients
 
     def session_covered(self, seen: Counts) -> bool:
         """Return True if the writes in a session token have been delivered here, or are lost for good."""
@@ -159,7 +167,7 @@ class ClientRequests:
         """
         if self.waiting_for_session.pop(request, None) is not None:
             why = "this replica has not caught up with the session (the session's previous node has the data)"
-            is_ready = self.membership.ready and not self.staging.is_merging
+            is_ready = self.is_serving and not self.staging.is_merging
             return Refused(REASON_BUSY, why if is_ready else "this replica is resynchronizing")
         writes = self.pending_acks.unanswered.pop(request, None)
         if writes is None:

@@ -49,6 +49,9 @@ class RollbackSimulation(Simulation):
         """The last job that may be lost, because all its copies were rolled back."""
         self._unconfirmed: set[tuple[int, str]] = set()
         """The producers that have had no success since the faults ended."""
+        self._is_rolled_back = False
+        self._new_members: list[tuple[int, str]] = []
+        """The node and the member of each addition to `GOSSIP_SET` that has succeeded since the rollback."""
 
     def _start(self) -> None:
         operator = self._operator
@@ -80,6 +83,7 @@ class RollbackSimulation(Simulation):
         if fault.kind == ROLLBACK and any(each.context.format < WITH_RANDOM_INCARNATIONS for each in hosts):
             return  # The upgrade was left out, so nothing is promised.
         self.nemesis.inject(fault)
+        self._is_rolled_back |= fault.kind == ROLLBACK
         if fault.kind == ROLLBACK and self._refusal:
             self._refusal.on_rolled_back()
         if fault.kind == "finalize":
@@ -98,27 +102,32 @@ class RollbackSimulation(Simulation):
 
     def _add_member(self, client: RequestClient) -> None:
         """Keep adding to a set in the gossip keyspace, which names its writes in its own way."""
+        member, is_new = f"{client.node}-{self.world.now_ns}", self._is_rolled_back
 
-        def on_reply(*_: object) -> None:
-            self.world.after(2 * PAUSE_NS, self._add_member, client)
+        def on_reply(_: object = None, reply: object = None) -> None:
+            if reply == 1 and is_new:
+                self._new_members.append((client.node, member))
+            self.world.after(2 * PAUSE_NS if reply == 1 else RETRY_NS, self._add_member, client)
 
         if self.cluster.healed:
             client.close()
         elif client.node_is_listening:
-            client.send([Request(("SADD", GOSSIP_SET, self.world.now_ns), on_reply)])
+            client.send([Request(("SADD", GOSSIP_SET, member), on_reply)])
         else:
             on_reply()
 
     def _check_gossip(self, nodes: list[int]) -> None:
-        """Require that a new write of each node reaches all others."""
+        """Require that the writes of each node since the rollback, and a new one, reach all others."""
         operator = self._operator
         replies: list[object] = []
         for node in nodes:
             operator.administer([Request(("SADD", GOSSIP_SET, f"from-{node}"))], node)
-        question = ("SMISMEMBER", GOSSIP_SET, *(f"from-{node}" for node in nodes))
+        members = [f"from-{node}" for node in nodes]
+        members += [member for node, member in self._new_members if node in nodes]
+        question = ("SMISMEMBER", GOSSIP_SET, *members)
         for node in nodes:
             replies.clear()
-            while [1] * len(nodes) not in replies:
+            while [1] * len(members) not in replies:
                 operator.wait(f"node {node} lacks a gossip write: {replies[-1:]}", PAUSE_NS)
                 operator.administer([Request(question, lambda _, reply: replies.append(reply))], node)
 
