@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import threading
 from pathlib import Path
 
@@ -39,6 +40,19 @@ def test_data_persists_across_reopen(tmp_path: Path) -> None:
         with pytest.raises(TypeError, match="either seconds or milliseconds"):
             store.expire("c", 1, seconds=1)
         assert store.get("gone") is None
+
+
+def test_store_opens_from_a_copy_whose_tables_are_newer_than_its_wal(tmp_path: Path) -> None:
+    """The tables know a higher incarnation than the next start chooses."""
+    store_path, copy = tmp_path / "store", tmp_path / "copy"
+    for count in range(1, 7):
+        with comity.open(str(store_path)) as store:
+            store.incr("count")
+        if count == 1:
+            shutil.copytree(store_path, copy, ignore=shutil.ignore_patterns("state"))
+    shutil.copytree(store_path / "state", copy / "state")
+    with comity.open(str(copy)) as store:
+        assert store.incr("count") == 7
 
 
 def test_rejected_command_raises_and_store_stays_usable(tmp_path: Path) -> None:

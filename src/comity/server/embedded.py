@@ -596,6 +596,11 @@ class Embedded:
                 forming = self._loop.create_task(self._serve_once_formed(driver))
             else:
                 await asyncio.wait_for(node.wait_until_ready(), READY_TIMEOUT_S)
+                if driver.host.incarnations.is_restarting:  # No caller has seen this node yet.
+                    await node.close()
+                    node = self.node = Node(node.settings, _log_event)
+                    driver = await node.open(listen=False, peers_only=not self._serves_clients)
+                    await asyncio.wait_for(node.wait_until_ready(), READY_TIMEOUT_S)
                 if driver.fatal is not None and not driver.host.context.corruption:
                     raise StartError(f"the store in {self.path} cannot be opened", driver.fatal)
                 await asyncio.wait_for(_wait_for_configured_keyspaces(driver.host), READY_TIMEOUT_S)

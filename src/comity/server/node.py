@@ -109,7 +109,7 @@ class Node:
         """Whether the node has a data directory, and has ever had a peer."""
         self._restarting: asyncio.Task[None] | None = None
         self.restart_due = False
-        """Whether the node has stopped in order to start again, for a repair or as a readmitted gateway."""
+        """Whether the node has stopped in order to start again, for a repair or with a new incarnation."""
 
     async def open(self, *, listen: bool = True, peers_only: bool = False) -> AsyncioDriver:
         """Recover the data directory, start the host and, with `listen`, open the ports.
