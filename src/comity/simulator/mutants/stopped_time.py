@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.log import clock_stop
 from comity.node.groups.log.clock_stop import ClockStop, Request
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.txn.execute import fetched, replica
 from comity.node.txn.lua import statuses
+from comity.node.txn.lua.statuses import ScriptStatuses
+from comity.node.txn.transaction import Transaction
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.units import MILLISECOND_NS
 
 _update = ClockStop.update
+_must_wait = ScriptStatuses.must_wait
 _is_readable = vars(ReadPipeline)["_is_readable"]
 
 
@@ -24,7 +28,7 @@ def update_ignoring_leader(self: ClockStop, requests: Collection[Request], is_an
 def update_without_catching_up(self: ClockStop, requests: Collection[Request], is_announced: bool) -> None:
     """Serve all reads as soon as the stop has ended."""
     _update(self, requests, is_announced)
-    self._replica.guards_expiry = bool(self.nodes) or is_announced
+    self._replica.guards_expiry = bool(self._nodes) or is_announced
 
 
 def keep_requests(self: ClockStop) -> None:
@@ -39,8 +43,21 @@ def is_readable_unless_stopped(self: ReadPipeline, index: int, requested_ms: int
     return _is_readable(self, index, requested_ms) and not self._clock_stop.is_stopped
 
 
-def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=(replacement,), sweeps=True)
+def begin_stop_at_once(
+    own: ScriptStatuses, txn: Transaction, groups: Sequence[GroupHandle], done: Callable[[bool], None]
+) -> None:
+    """Run at whatever time the logs have."""
+    own.stop_clocks(txn, [group.number for group in groups])
+    done(True)
+
+
+def must_wait_only_for_holds(self: ScriptStatuses, number: int) -> bool:
+    """Ignore a stop that this node has asked for."""
+    return _must_wait(self, number) and not any(number in each for _, each in self._stops.values())
+
+
+def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
+    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, sweeps=True)
 
 
 _FINISHES = "A script finishes although keys expire while it runs"
@@ -106,5 +123,30 @@ MUTANTS = (
         "The request of a failed node does not lapse",
         "A stop ends when the script's node fails",
         (statuses, "LEASE_NS", 60_000 * MILLISECOND_NS),
+    ),
+    _mutant(
+        "stop-begins-without-entry",
+        "A stop keeps the time of whichever entry was last",
+        "A script's time stops at the start of its run",
+        (replica, "begin_stop", begin_stop_at_once),
+        (fetched, "begin_stop", begin_stop_at_once),
+    ),
+    _mutant(
+        "scripts-ignore-a-stop",
+        "A node starts other scripts while the time stands still for one of its own",
+        _FINISHES,
+        (ScriptStatuses, "must_wait", must_wait_only_for_holds),
+    ),
+    _mutant(
+        "stops-overlap",
+        "A script across shards runs again during another's stop",
+        _FINISHES,
+        (ScriptStatuses, "is_any_clock_stopped", always(False)),
+    ),
+    _mutant(
+        "stopped-vote-is-recovered",
+        "A vote at a stopped time counts as abandoned",
+        "A transaction is left to its coordinator while that makes progress",
+        (ClockStop, "is_requested_by", always(False)),
     ),
 )

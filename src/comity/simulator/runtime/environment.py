@@ -94,6 +94,8 @@ class Environment(ABC):
         """The names of the groups in which a fault has changed a replica's data, by their numbers."""
         self.damaged_nodes: set[int] = set()
         """The nodes whose stored data a fault has damaged or changed."""
+        self.recovered_votes = 0
+        """How often a leader has taken a transaction for abandoned."""
         self.boot_count = 0
         self.healed = False
         """Whether the fault phase is over."""
@@ -141,6 +143,8 @@ class Environment(ABC):
             self.check_damage_was_injected(node, f"{event}: {fields}")
         if event == "keyspace has no leader" and fields.get("planned"):
             self.handovers_ns[str(fields["keyspace"])] = self.world.now_ns
+        if event == "transaction left undecided":
+            self.recovered_votes += 1
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])
 

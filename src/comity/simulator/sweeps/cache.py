@@ -11,10 +11,12 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.request_client import Request, RequestClient
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Sweep
-from comity.simulator.sweeps.plan import DELETION, LISTINGS, NODES, SHARDED, SLICE_WORK
+from comity.simulator.sweeps.plan import DELETION, DISTANT, LISTINGS, NODES, PAUSE, RIVAL, SHARDED, SLICE_WORK
 
 EXPIRING, JUNK = 150, 5
 """The number of entries that expire, and of those that the script deletes."""
+OWN_JUNK, RIVAL_JUNK = "old-junk", "rival-junk"
+"""The starts of their names. Rivals that deleted the same keys would simply take turns."""
 LEAD_MS = 100
 """The time for storing them."""
 LAG_MS = 50
@@ -23,6 +25,7 @@ SKEW_MS = len(NODES)
 PROMPT_MS = 120
 """The time for a read that has no reason to wait."""
 TTL_MS = 600_000
+SETTING = f"return redis.call('SET', KEYS[1], 1, 'PX', {TTL_MS})"
 
 
 class Cache:
@@ -34,6 +37,8 @@ class Cache:
         self._home = SHARDED if sweep.is_sharded else ""
         self._prefix, self._hash = f"{self._home}entry.", f"{self._home}hash"
         self._first_ms, self._every_ms = now_ms() + LEAD_MS, 12 if sweep.run_ms else 5
+        if sweep.trouble == PAUSE:
+            self._every_ms *= 3
         self.end_ms = self._first_ms + EXPIRING * self._every_ms
         """When all entries have expired."""
         self.lagging: set[int] = set()
@@ -49,18 +54,19 @@ class Cache:
 
     def contents(self) -> list[Request]:
         """Return the commands that store the entries."""
-        entries = [(f"junk{at}", self._first_ms + TTL_MS) for at in range(JUNK)]
+        kinds = (OWN_JUNK, RIVAL_JUNK) if self._sweep.trouble == RIVAL else (OWN_JUNK,)
+        entries = [(f"{kind}{at}", self._first_ms + TTL_MS) for kind in kinds for at in range(JUNK)]
         entries += [(str(at), self._first_ms + at * self._every_ms) for at in range(EXPIRING)]
         if self._sweep.listing == "fields":
             return [Request(("HSETEX", self._hash, "PXAT", ms, "FIELDS", 1, name, 1)) for name, ms in entries]
         return [Request(("SET", self._prefix + name, 1, "PXAT", ms)) for name, ms in entries]
 
-    def script(self) -> Request:
+    def script(self, junk: str = OWN_JUNK) -> Request:
         """Return the script's call."""
         sweep = self._sweep
         keys = [self._hash] if sweep.listing == "fields" else []
         source, rounds = LISTINGS[sweep.listing] + DELETION, sweep.run_ms * SLICE_WORK
-        words = ("EVAL", source, len(keys), *keys, self._prefix, rounds)
+        words = ("EVAL", source, len(keys), *keys, self._prefix, rounds, junk)
         return Request(words, partial(self._on_swept, self._now_ms()))
 
     def _expired_by(self, time_ms: int) -> int:
@@ -70,9 +76,12 @@ class Cache:
         self.reply = reply
         if outcome != "ok":
             return
-        possible = range(self._expired_by(sent_ms - SKEW_MS), self._expired_by(self._now_ms() + SKEW_MS) + 1)
+        now_ms, sweep = self._now_ms(), self._sweep
+        # The time stops at the start of the last run, however late the node learns of it.
+        first_ms = now_ms - 2 * sweep.run_ms if sweep.trouble == DISTANT else sent_ms - SKEW_MS
+        possible = range(self._expired_by(first_ms), self._expired_by(now_ms + SKEW_MS) + 1)
         if reply[0] != JUNK or EXPIRING - reply[1] not in possible:
-            raise ViolationFound("expiry", f"{self._sweep} returned {reply}, and {possible} had expired")
+            raise ViolationFound("expiry", f"{sweep} returned {reply}, and {possible} had expired")
 
     def use(self) -> None:
         """Let some of the idle clients send a request."""
@@ -124,4 +133,7 @@ class Cache:
             if outcome == "ok" and 0 < reply < sent_ms + TTL_MS - SKEW_MS:
                 raise ViolationFound("expiry", f"a TTL is {sent_ms + TTL_MS - reply} ms too short", node)
 
-        return [Request(("SET", key, 1, "PX", TTL_MS)), Request(("PEXPIRETIME", key), check)]
+        # Scripts wait in a queue of their own, which the holds of other nodes stop anyway.
+        is_script = self._sweep.is_sharded and node == self._sweep.node
+        words = ("EVAL", SETTING, 1, key) if is_script else ("SET", key, 1, "PX", TTL_MS)
+        return [Request(words), Request(("PEXPIRETIME", key), check)]

@@ -30,18 +30,21 @@ local function delete(name) return redis.call('DEL', name) end
 local function delete(name) return redis.call('HDEL', KEYS[1], name) end
 """,
 }
-DELETION = """local deleted = 0
+DELETION = """local deleted, others = 0, 0
 for _ = 1, tonumber(ARGV[2]) do end
 for _, name in ipairs(names) do
-    if string.find(name, 'junk', 1, true) then deleted = deleted + delete(name) end
+    if string.find(name, ARGV[3], 1, true) then deleted = deleted + delete(name) end
+    if not string.find(name, 'junk', 1, true) then others = others + 1 end
 end
-return {deleted, #names - deleted}
+return {deleted, others}
 """
-"""The rest of each script. It returns how many entries it has deleted, and how many others it has seen."""
+"""The rest of each script. It returns the numbers of deleted entries and of expiring ones."""
 
 CRASH, TRANSFER, UNHEARD, DEAF = "crash", "transfer", "unheard", "deaf"
 TROUBLES = (CRASH, TRANSFER, UNHEARD, DEAF)
 """The script's node crashes; leadership moves; a follower hears only the leader; a follower hears nobody."""
+RIVAL, DISTANT, PAUSE = "rival", "distant", "pause"
+"""Another node runs the script too; the script's node gets the log late; it pauses during the stop."""
 SLICE_WORK = 10_000
 """A long script takes a millisecond for this many rounds of an empty loop."""
 KINDS = (
@@ -50,6 +53,9 @@ KINDS = (
     (80, True, ""),
     (0, True, ""),
     *[(300, False, trouble) for trouble in TROUBLES],
+    (80, True, RIVAL),
+    (240, False, DISTANT),
+    (80, True, PAUSE),
 )
 """The time of one run, whether the keys are in several shards, and the trouble."""
 
@@ -59,7 +65,7 @@ def sweep_case(seed: int) -> Case:
     stream = SeededRng(seed, "sweeps")
     run_ms, is_sharded, trouble = KINDS[seed % len(KINDS)]
     listing = stream.pick(("scan", "keys") if is_sharded else tuple(LISTINGS))
-    node = stream.pick(VOTERS if trouble else NODES)
+    node = GATEWAY if trouble == PAUSE else stream.pick(VOTERS if trouble else NODES)
     sweep = Sweep(listing=listing, node=node, run_ms=run_ms, is_sharded=is_sharded, trouble=trouble)
     settings = Settings(
         gateways=(GATEWAY,),

@@ -39,7 +39,7 @@ class ClockStop:
         self._replica, self._context = replica, replica.context
         self.is_stopped = False
         """Whether this replica leads, and has stopped the time."""
-        self.nodes: Collection[int] = ()
+        self._nodes: Collection[int] = ()
         """The nodes whose requests are in force."""
         self.announce: Callable[[], None] = lambda: None
         """Tells the other nodes `is_stopped`."""
@@ -57,10 +57,10 @@ class ClockStop:
         replica, context = self._replica, self._context
         self._requests, self._is_announced = frozenset(requests), is_announced
         self._ended &= self._requests
-        self.nodes = {node for node, _ in self._requests - self._ended}
+        self._nodes = {node for node, _ in self._requests - self._ended}
         before = self.is_stopped, replica.guards_expiry
-        self.is_stopped = bool(self.nodes) and replica.leader == context.node
-        if self.nodes or is_announced:
+        self.is_stopped = bool(self._nodes) and replica.leader == context.node
+        if self._nodes or is_announced:
             self._resumed_ms = None
         elif self._resumed_ms is None:
             self._resumed_ms = context.wall_ms
@@ -70,6 +70,10 @@ class ClockStop:
         if before != (self.is_stopped, replica.guards_expiry):
             context.on_fast_path = False
             context.dirty_groups[replica.key] = None
+
+    def is_requested_by(self, node: int) -> bool:
+        """Return whether a request of `node` is in force."""
+        return node in self._nodes
 
     def leader_changed(self) -> None:
         """End the stop. A script that still needs one asks again for its next run."""

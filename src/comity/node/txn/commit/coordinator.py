@@ -539,7 +539,7 @@ class TxnCoordinator(Stage):
         delay_ms = RECOVERY_DELAY_MS + self.context.timeout_extension.ns // MILLISECOND_NS
         for name, vote in list(lock_table.votes.items()):
             # A vote at a stopped time looks old at once.
-            is_stopping = isinstance(group, LogReplica) and name[0] in group.clock_stop.nodes
+            is_stopping = isinstance(group, LogReplica) and group.clock_stop.is_requested_by(name[0])
             if now_ms - vote.tried_ms >= delay_ms and name not in self.core.transactions and not is_stopping:
                 self.context.log_event("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)

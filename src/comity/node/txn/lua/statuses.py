@@ -10,7 +10,7 @@ its own status, because a follower that it can reach may be unable to hear the s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -105,8 +105,11 @@ class ScriptStatuses:
         """Return the groups whose time a transaction's current run has asked to be stopped."""
         return self._stops.get(txn, (0, ()))[1]
 
-    def is_clock_stopped(self, number: int) -> bool:
-        """Return whether a run on any node has asked for a group's time to be stopped."""
+    def is_any_clock_stopped(self, numbers: Iterable[int]) -> bool:
+        """Return whether a run on any node has asked for the time of one of these groups to be stopped."""
+        return any(map(self._is_clock_stopped, numbers))
+
+    def _is_clock_stopped(self, number: int) -> bool:
         return any(status.clock_stop for status in self._statuses_in(number).values())
 
     def _statuses_in(self, number: int) -> dict[int, ScriptStatus]:
@@ -117,7 +120,7 @@ class ScriptStatuses:
         """Return whether this node's scripts must wait for another's hold. Of two nodes that have asked for a
         hold at the same time, the one with the lower ID goes first.
         """
-        if number in self.context.script_rejections and self.is_clock_stopped(number):
+        if number in self.context.script_rejections and self._is_clock_stopped(number):
             return True
         if number in self._transaction_holds and not self.holds_writes(number):
             return True
