@@ -25,6 +25,7 @@ ABOUT_THE_REQUEST = (
     *("ERR", "BUSYGROUP", "BUSYKEY", "CROSSSLOT", "EXECABORT", "INVALIDOBJ", "NOAUTH", "NOGROUP", "NOPERM"),
     *("NOPROTO", "NOSCRIPT", "NOTBUSY", "UNBLOCKED", "WRONGPASS", "WRONGTYPE"),
     *("READONLY You can't write against", "READONLY this follower was replaced"),
+    "MISCONF this time has already passed",  # Relative times, and all other writes, still work.
 )
 RETRIES = (
     "a key that the", "a shard of one", "a transaction has locked", "commands sent at once",
