@@ -31,8 +31,6 @@ from comity.replica import NEVER, NodeId
 from comity.replica.logged import next_aligned_ns
 from comity.units import MILLISECOND_NS, SECOND_NS
 
-ANNOUNCE_INTERVAL_NS = 100 * MILLISECOND_NS
-"""The interval between announcements while the WAL grows. They share the frames of heartbeats."""
 EVIDENCE_NS = 5 * SECOND_NS
 """How long a refusal shows that a node runs on a copy. A running node retries more often than this."""
 ELECTION_WAIT_NS = 5 * SECOND_NS
@@ -109,7 +107,8 @@ class OldCopies:
         wal.watch_next_frame(self._announce_soon if receivers else None)
 
     def _announce_soon(self) -> None:
-        self._timer.advance(next_aligned_ns(self._context.now_ns, ANNOUNCE_INTERVAL_NS))
+        context = self._context
+        self._timer.advance(next_aligned_ns(context.now_ns, context.bounds.progress_interval_ns))
 
     def _on_progress(self, peer: NodeId, _: int, report: ProgressReport) -> None:
         if peer in self._wal.directories and self._context.format >= WITH_PROGRESS_RECORDS:

@@ -115,6 +115,8 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     flush_bytes: int = 16 << 20
     """The size of the unflushed rows at which a flush to the storage engine starts."""
     flush_interval_ns: int = 5 * SECOND_NS
+    progress_interval_ns: int = 400 * MILLISECOND_NS
+    """The interval between announcements of a growing WAL, see `comity.node.control.old_copies`."""
     # Applied data that the storage engine has not flushed, above which applying pauses.
     unflushed_bytes: int = 128 << 20
     snapshot_chunk_bytes: int = 256 << 10

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.runtime.process import SMALL_NODE_LIMITS
 from comity.units import MILLISECOND_NS
 
-WINDOW_NS = 400 * MILLISECOND_NS
+WINDOW_NS = SMALL_NODE_LIMITS["progress_interval_ns"] + 300 * MILLISECOND_NS
 """The time within which connected members that keep writing have stored a node's progress."""
 SAMPLE_NS = 50 * MILLISECOND_NS
 UNANNOUNCED_FRAMES = 2

@@ -67,6 +67,7 @@ SMALL_NODE_LIMITS: dict[str, int] = {
     "log_bytes": 32 << 10,
     "flush_bytes": 4 << 10,
     "flush_interval_ns": 500 * MILLISECOND_NS,
+    "progress_interval_ns": 100 * MILLISECOND_NS,
     "snapshot_chunk_bytes": 1 << 10,
     "backlog_bytes": 32 << 10,
     "request_deadline_ns": 2_500 * MILLISECOND_NS,

@@ -66,7 +66,7 @@ class Machines(Cluster):
     def write(self, value, node=1):
         for _ in range(8):
             assert self.call(node, ("SET", "key", value), within_ms=3000) == OK
-            self.run(50)
+            self.run(100)
 
     def snapshot(self, node):
         return {name: bytes(data) for name, data in self.segments[node].items()}, self.engines[node].crashed()
