@@ -3,10 +3,13 @@
 import json
 
 import pytest
+from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import Host
+from comity.node.txn.lua import long_scripts
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS
 
 DAY_MS = 86_400_000
 
@@ -149,3 +152,23 @@ def test_reset_is_refused_before_the_upgrade_is_finalized():
     cluster = Cluster(formats=Formats(SUPPORTED.oldest, 7))
     assert b"comity upgrade finalize" in call(cluster, cluster.elect(), "COMITY.RESETCLOCK")
     assert not any(host.clock.has_majority for host in cluster.hosts.values()), "old nodes were asked"
+
+
+@pytest.mark.slow
+def test_script_across_shards_runs_again_if_the_clocks_are_corrected_during_its_run(offsets, monkeypatch):
+    limits = LONG_SCRIPT_LIMITS._replace(slice_work=50_000, slice_seconds=60)
+    monkeypatch.setattr(long_scripts, "LONG_SCRIPT_LIMITS", limits)
+    cluster = started()
+    client = Client(cluster)
+    assert client("KEYSPACE CREATE k SHARDS 2") == OK
+    cluster.run(500)
+    keys = [f"k:{number}" for number in range(8)]
+    source = "for _ = 1, 1e7 do end for _, key in ipairs(KEYS) do redis.call('SET', key, 1, 'EX', 100) end"
+    client.send(("EVAL", source, len(keys), *keys))
+    cluster.run(20)
+    set_clocks(cluster, offsets, cluster.hosts, -DAY_MS)
+    cluster.run(50)
+    assert sum(Client(cluster, node)("COMITY.RESETCLOCK") for node in cluster.hosts) == 3
+    assert cluster.hosts[1].long_scripts.running
+    assert client.receive() == [None]
+    assert {client(f"TTL {key}") for key in keys} <= {99, 100}
