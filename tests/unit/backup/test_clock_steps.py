@@ -18,6 +18,7 @@ from comity.backup.clock import ClusterClock
 from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE
 from comity.backup.inventory import take_inventory
+from comity.backup.run_writer import RunWriter
 from comity.formats.versions import FIRST, SUPPORTED, Formats
 from comity.node.runtime.backup_messages import Greeting, Progress
 from comity.ops import backup_common
@@ -245,7 +246,7 @@ MUTANTS = {
     "points ordered by time": (backup_common, "newest_recovery_point", latest_by_time),
     "runs ordered by time": (Archive, "position_of", lambda *_: None),
     "rolled-back log decides": (service, "next_position", lambda *_: 0),
-    "next run sorts first": (service, "following_run", lambda run: f"a{run}"),
+    "next run has no position": (service, "RunWriter", lambda spool, _: RunWriter(spool)),
     "time of this machine": (ClusterClock, "follow", lambda *_: None),
     "run from the future goes on": (service.Service, "_leave_run_from_the_future", lambda _: None),
     "ages by the points' times": (housekeeping, "latest_times_ms", own_times),

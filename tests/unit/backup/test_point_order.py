@@ -5,7 +5,7 @@ import pytest
 from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, PackName
 from comity.backup.point_ages import DISTRUSTED_PAUSES, latest_times_ms
-from comity.backup.point_order import in_order, newest_recovery_point
+from comity.backup.point_order import following_run, in_order, newest_recovery_point
 from comity.ops.backup_common import parse_time_ms
 from comity.ops.restore.restore import clock_notes
 
@@ -45,6 +45,13 @@ def test_runs_are_ordered_by_position_and_an_unreadable_one_by_its_time(readable
     names = [*points([20], "a"), *points([30], "b"), *points([10], "c")]
     positions = {run: "bac".index(run) for run in readable}
     assert "".join(name.run for name in in_order(names, lambda name: positions.get(name.run))) == order
+
+
+def test_following_runs_have_rising_ids():
+    runs = ["20270103T123103_33371d06"]
+    for _ in range(11):
+        runs.append(following_run(runs[-1]))
+    assert runs == sorted(set(runs))
 
 
 def test_points_of_a_backup_that_runs_once_a_day_grow_old():

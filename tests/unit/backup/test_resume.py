@@ -498,7 +498,7 @@ def test_run_is_not_continued_before_the_upgrade_is_finalized(tmp_path):
     site = Site(tmp_path, formats=Formats(FIRST, 12))
     site.write()
     pack = site.backup.archive.read_pack(site.point())
-    assert pack == Pack(12, pack.pieces, pack.moment)
+    assert pack == Pack(12, pack.pieces, pack.moment, min_position=1)
     assert not pack.moment.groups[0].checksum
     site.start()
     assert site.point().run == "run02"

@@ -76,7 +76,9 @@ def test_huge_log_brings_one_early_snapshot_however_long_that_takes(monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("payload", [None, WRITE], ids=["idle", "quiet"])
-def test_target_stays_bounded_and_keeps_the_recovery_window(payload):
+def test_target_stays_bounded_and_keeps_the_recovery_window(payload, monkeypatch):
+    # Points that are four hours apart stand for those of every second, so they have no pause between them.
+    monkeypatch.setattr("comity.backup.point_ages.RECOVERY_POINT_GAP_MS", 4000 * HOUR_S)
     backup = Timeline(data=NOISE)
     backup.run(WEEK_S + DAY_S, payload, 4 * HOUR_S)
     for _ in range(30):
