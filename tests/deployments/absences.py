@@ -286,7 +286,7 @@ class Absences:
             time.sleep(3)
         kept = cluster.kept_files()
         if is_away:
-            cluster.network.epoch_ns += HOLD_S * SECOND_NS
+            cluster.network.now_ns += HOLD_S * SECOND_NS  # A step of the wall clock alone would age nothing.
             time.sleep(CHECK_S)
         else:
             self._wait(KEEP_S + CHECK_S)
