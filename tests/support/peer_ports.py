@@ -37,9 +37,11 @@ class FakePeers:
         self.rejection_reason = ""
         self.rejected: dict[int, str] = {}
         self.seen_without_data_ns: dict[int, int] = {}
+        self.progress = 0
+        self.shown_progress: list[int] = []
 
     def progress_for(self, peer: int) -> int:
-        return 0
+        return self.progress
 
     def is_gateway(self, peer: int) -> bool:
         return False
@@ -58,6 +60,7 @@ class FakePeers:
         progress: int = 0,
     ) -> str:
         self.announced[peer] = address
+        self.shown_progress.append(progress)
         return self.rejection_reason or self.format_rejection(peer, formats)
 
     def format_rejection(self, peer: int, formats: Formats) -> str:

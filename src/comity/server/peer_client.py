@@ -19,6 +19,8 @@ import ssl
 from collections.abc import Sequence
 from typing import cast
 
+import msgspec
+
 from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser, Message, encode_frame_buffers, encode_parts
 from comity.formats.handshake import (
@@ -56,6 +58,8 @@ DIAL_TIMEOUT_S = 2.0
 """The time limit for connecting to one IP address. It excludes the DNS lookup."""
 HANDSHAKE_TIMEOUT_S = 5.0
 DETACHED_TIMEOUT_S = 1.5
+UNCHECKED_PROGRESS = 1 << 62
+"""A `Hello.progress` that is above every record. The receiver only compares that field."""
 ACK_TIMEOUT_S = 5
 """A connection without TCP acknowledgements for this long is closed. Reconnecting finds a returning peer
 sooner than TCP's exponential backoff would.
@@ -312,6 +316,9 @@ class PeerLink:
     async def send_detached(self, frame: bytes) -> None:
         """Try to send one frame over a connection of its own, see `send_without_loop`."""
         hello = self.auth.hello(secrets.token_bytes(NONCE_BYTES), peer=self.peer)
+        if hello.progress and self.transport is not None:
+            # The peer has accepted this process, and may read later announcements before this handshake.
+            hello = msgspec.structs.replace(hello, progress=UNCHECKED_PROGRESS)
         outbound = _DetachedOutbound(self.auth, self.peer, hello)
         try:
             with contextlib.suppress(OSError, ValueError):

@@ -88,6 +88,23 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
     run(body)
 
 
+def test_late_handshake_of_a_stall_notice_shows_no_less_than_the_link_has_announced_since() -> None:
+    async def body() -> None:
+        one, two = Node(1, KEY), Node(2, KEY)
+        one.peers.progress = 7
+        one.add_peers(two)
+        await async_until(lambda: one.peers.up)
+        notice = asyncio.ensure_future(one.port.links[2].send_detached(encode_frame([(0, 1, b"stall")])))
+        await asyncio.sleep(0)
+        one.peers.progress = 1000  # The disk works again.
+        await notice
+        of_link, of_notice = two.peers.shown_progress
+        assert of_link == 7
+        assert of_notice >= 1000
+
+    run(body)
+
+
 def test_frames_of_several_groups_share_a_turn_and_keep_their_order() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
