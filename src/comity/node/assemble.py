@@ -264,7 +264,7 @@ class Components:
             upcalls,
             self.metadata_group.gateway_incarnations,
         )
-        self.old_copies = OldCopies(context, self.peers)
+        self.old_copies = OldCopies(context, self.peers, self.metadata_group)
         self.incarnations = Incarnations(
             context, config, self.wal, self.metadata_group, self.peers, hooks.restart
         )

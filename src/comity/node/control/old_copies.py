@@ -5,15 +5,19 @@ rejects a handshake that shows less (`Peers.directory_rejection`), and tells eve
 of replication, so that it cannot form a quorum with members whose records are older.
 
 If a whole cluster is put back from snapshots, the newest copy refuses all others. So a node that knows of so
-many copies among the voters that the rest is no majority accepts them, and reports the possible loss. An
-absent voter is not known to be a copy, so its absence never has that effect. The other nodes follow that
-decision. Until the groups have leaders, the copies replicate only with the node that made it: two of them
-must not elect one of themselves, which would reuse a term or contradict what the newest has committed.
+many copies that the rest of a group is no majority accepts them, and reports the possible loss. An absent
+voter is not known to be a copy, so its absence never has that effect. The other nodes follow that decision.
+Until the groups have leaders, the copies replicate only with the node that made it: two of them must not
+elect one of themselves, which would reuse a term or contradict what the newest has committed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from comity.formats.versions import WITH_PROGRESS_RECORDS
+from comity.keyspaces.options import one_replica_suffices
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peer_input import PeerHandler, decoding_handler
 from comity.node.groups.peers import Peers, old_copy_rejection
 from comity.node.runtime import messages
@@ -40,11 +44,17 @@ FOLLOW_NS = 60 * SECOND_NS
 """How long other nodes can follow the decision to accept copies, and how long it covers further ones."""
 
 
+def _too_few_remain(nodes: Sequence[int], copies: Sequence[int], one_suffices: bool = False) -> bool:
+    remaining = len(set(nodes).difference(copies))
+    return bool(nodes) and remaining <= (0 if one_suffices else len(nodes) // 2)
+
+
 class OldCopies:
     """Announces and records progress, and decides with the other nodes which old copies are accepted."""
 
-    def __init__(self, context: NodeContext, peers: Peers) -> None:
+    def __init__(self, context: NodeContext, peers: Peers, metadata: MetadataGroup) -> None:
         self._context = context
+        self._metadata = metadata
         self._peers = peers
         self._wal = peers.jobs.wal
         self._timer = context.timers.register(TimerId.PROGRESS, self._announce)
@@ -184,11 +194,18 @@ class OldCopies:
         return [node for node, at_ns in self._decided_ns.items() if self._context.now_ns - at_ns < FOLLOW_NS]
 
     def _leaves_no_majority(self, copies: list[int]) -> bool:
-        members = self._peers.router.default.core.members
-        return any(
-            2 * len(set(voters).difference(copies)) <= len(voters)
-            for voters in (members.voters, members.outgoing)
-            if voters
+        """Return whether the metadata group, or for several copies any group, cannot work without them."""
+        router = self._peers.router
+        if self._peers.config.is_dormant:  # Its group has the first members, however the cluster has grown.
+            return _too_few_remain([self._context.node, *self._wal.directories], copies)
+        members = router.default.core.members
+        if _too_few_remain(members.voters, copies) or _too_few_remain(members.outgoing, copies):
+            return True
+        # One keyspace with a single replica must not make every other count that node's copy.
+        return len(set(copies)) > 1 and any(
+            _too_few_remain(nodes, copies, one_replica_suffices(router.serving_handle(group.number).protocol))
+            for group in self._metadata.catalogue.keyspaces.values()
+            for nodes in (group.view.nodes, group.view.outgoing)
         )
 
     def _send_await_leaders(self, node: NodeId) -> None:

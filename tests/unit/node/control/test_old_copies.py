@@ -211,6 +211,49 @@ def test_copies_are_accepted_when_no_single_member_knows_of_both():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "replicas", "is_accepted"),
+    [("raft", "3,4,5", True), ("paxos", "3,4,5", True), ("raft", "2,3,4", False), ("chain", "3,4,5", False)],
+)
+def test_two_copies_of_five_are_accepted_only_if_a_keyspace_needs_them(mode, replicas, is_accepted):
+    cluster = Machines(5)
+    create = ("KEYSPACE", "CREATE", "q", "REPLICATION", mode, "REPLICAS", 3, "NODES", replicas)
+    assert cluster.call(1, create, within_ms=10_000) == OK
+    cluster.pass_time(1000)
+    copies = {node: cluster.snapshot(node) for node in (4, 5)}
+    assert cluster.call(1, ("SET", "q:key", "new"), within_ms=3000) == OK
+    cluster.write("new")
+    cluster.roll_back(copies)
+    cluster.pass_time(4000)
+    assert cluster.accepted_copies() == (set(copies) if is_accepted else set())
+    assert [cluster.is_refused(node) for node in copies] == [not is_accepted] * 2
+    assert cluster.call(1, ("SET", "q:other", "value"), within_ms=5000) == OK
+    if mode != "paxos":  # Two copies are a quorum there, without an election.
+        assert cluster.call(1, ("GET", "q:key"), within_ms=5000) == b"$3\r\nnew\r\n"
+
+
+@pytest.mark.slow
+def test_node_without_its_membership_does_not_judge_by_the_first_members():
+    class Grown(Machines):
+        def configured(self, config):
+            config = super().configured(config)
+            if config.node in dormant:
+                return msgspec.structs.replace(config, members=config.members[:2], charters_only=True)
+            return config
+
+    dormant = []
+    cluster = Grown()
+    copy = cluster.snapshot(2)
+    cluster.write("new")
+    dormant.append(1)
+    cluster.restart(1)
+    cluster.roll_back({2: copy})
+    cluster.pass_time(2000)
+    assert cluster.is_refused(2)
+    assert not cluster.hosts[1].peers.accepted_copies_ns
+
+
+@pytest.mark.slow
 def test_progress_causes_no_write_of_its_own_and_no_timer_when_idle():
     cluster = Machines()
     cluster.pass_time(1000)
