@@ -172,11 +172,12 @@ class RollbackSimulation(Simulation):
         self.nemesis.heal()
         self._operator.wait_while(self._idle_producer)
         kept = [push for number, push in self._pushes.items() if number > self._last_lost]
-        reader = min(set(self.cluster.processes).difference(self._victims), default=1)
+        serving = [node for node in self.cluster.processes if not self._is_refused(node)]
+        reader = min(serving, key=lambda node: (node in self._victims, node))
         check_pushes(self._operator, kept, self._victims[0], reader)
         if self._refusal:
             self._refusal.check()
-        self._check_gossip([node for node in self.cluster.processes if not self._is_refused(node)])
+        self._check_gossip(serving)
 
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = Counter(push.outcome for push in self._pushes.values())
