@@ -42,6 +42,7 @@ WARNINGS = frozenset(
         "repair needed",
         "repair started",
         "repair waits",
+        "replica outdated",
         "replicas differ",
         "scrub found damage",
         "siblings dropped",

@@ -133,6 +133,7 @@ MESSAGES = {
     "repair needed": "This node's data needs a repair",
     "repair started": "Repair started; this node serves no clients until it ends",
     "repair waits": "Repair cannot continue yet",
+    "replica outdated": "Replica runs on an old copy of its data, and will catch up with the others",
     "replicas differ": "The replicas of a shard have different contents",
     "scrub found damage": "Scrub found damaged data",
     "scrub interrupted": "Scrub was interrupted, and will be repeated",

@@ -232,6 +232,11 @@ class Core(BaseCore):
         return ()
 
     @property
+    def is_outdated(self) -> bool:
+        """Whether this replica has found that its disk was rolled back, and needs a view without it."""
+        return False
+
+    @property
     def steady(self) -> bool:
         """Whether no membership change is in progress. A replica that cannot tell, such as a Raft follower,
         returns False. The default is True, for protocols that make no such changes themselves.

@@ -42,7 +42,7 @@ from comity.node.control.swap_coordinator import SwapCoordinator
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.messages import NodeReport, Position
+from comity.node.runtime.messages import OUTDATED, NodeReport, Position
 from comity.node.runtime.timers import TimerId
 from comity.placement.machines import UNLABELLED, with_absent_locations
 from comity.replica import NEVER, Members, SeededRng, View
@@ -564,8 +564,8 @@ class Controller:
     def _next_managed_log_view(self, keyspace: GroupSpec) -> View | None:
         """Return the next view of a group whose membership the controller manages, such as a chain.
 
-        In order of priority: remove nodes that have failed or are cut off from the others, append a node that
-        has caught up, let a missing node join, and remove nodes that have been replaced.
+        In order of priority: remove nodes that have failed or are cut off from the others, remove outdated
+        ones, append a node that has caught up, let a missing node join, and remove replaced nodes.
         """
         view = keyspace.view
         # Nodes with gray failures are removed only if at least two healthy replicas remain.
@@ -593,6 +593,8 @@ class Controller:
             if alive[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
                 alive = self._most_up_to_date_first(keyspace, alive)
             return View(view.epoch + 1, tuple(alive), joining)
+        if without_outdated := self._view_without_outdated(keyspace):
+            return without_outdated
         for node in view.nodes:
             position = self.replica_position(keyspace, node)
             if position is not None and position.epoch == view.epoch:
@@ -613,6 +615,23 @@ class Controller:
                 staying = self._most_up_to_date_first(keyspace, staying)
             return View(view.epoch + 1, tuple(staying))
         return None
+
+    def _view_without_outdated(self, keyspace: GroupSpec) -> View | None:
+        """Return a view without the members that run on old copies, or None if there are none."""
+        view = keyspace.view
+
+        def is_outdated(node: int) -> bool:
+            position = self.replica_position(keyspace, node)
+            return position is not None and position.epoch == view.epoch and position.settled == OUTDATED
+
+        staying = [node for node in view.nodes if not is_outdated(node)]
+        if len(staying) == len(view.nodes):
+            return None
+        if not staying:  # A joining node is ahead. It cannot take over, so the members start a new epoch.
+            return View(view.epoch + 1, view.nodes)
+        if keyspace.options.get("mode") == "async":
+            staying = self._most_up_to_date_first(keyspace, staying)
+        return View(view.epoch + 1, tuple(staying), view.joining)
 
     def _most_up_to_date_first(self, keyspace: GroupSpec, nodes: list[int]) -> list[int]:
         """Put the most up-to-date replica first, as the new primary. Writes that only the old primary had are

@@ -779,7 +779,10 @@ class CatalogueReconciler:
                 continue
             core = group.core
             if group.view is not None:
-                positions[number] = messages.Position(group.view.epoch, 0, core.caught_up, core.position)
+                settled = messages.OUTDATED if core.is_outdated else 0
+                positions[number] = messages.Position(
+                    group.view.epoch, settled, core.caught_up, core.position
+                )
             elif group.is_leader:
                 followed = core.steady and core.members.voters == tuple(sorted(view.nodes))
                 settled = view.epoch if followed else 0

@@ -163,6 +163,10 @@ KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
 
+OUTDATED = -1
+"""The `Position.settled` of a replica that has found that it runs on an old copy (`Core.is_outdated`)."""
+
+
 class Position(msgspec.Struct, frozen=True, array_like=True):
     """The state of one replica in a `NodeReport`.
 

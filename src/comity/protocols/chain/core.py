@@ -22,6 +22,7 @@ from comity.protocols.chain.reads import Reads
 from comity.protocols.chain.records import counted_record, recover, view_record
 from comity.replica import (
     NEVER,
+    REASON_NO_LEADER,
     REASON_NOT_LEADER,
     REASON_OVERLOADED,
     Accepted,
@@ -38,12 +39,14 @@ from comity.replica import (
 from comity.replica.logged import (
     COMMAND,
     NOOP,
+    UNCHECKED,
     Entry,
     Handler,
     IncomingSnapshot,
     LoggedCore,
     Progress,
     Replicator,
+    RollbackCheck,
     flaw_of,
     flaw_of_snapshot,
 )
@@ -73,6 +76,7 @@ class ChainCore(LoggedCore):
         """The snapshot being received from the predecessor, if any."""
         self.commits = Commits(self.chain, self.followers, self.incoming)
         self.reads = Reads(self.commits, self.leases, self.history)
+        self.rollback = RollbackCheck(context)
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
@@ -119,6 +123,7 @@ class ChainCore(LoggedCore):
     def assume_role(self, now_ns: int) -> None:
         """Start the role that the view assigns, and probe the successors from scratch."""
         place = self.chain.position
+        self.rollback.begin(self.chain.view)
         if place.is_head:
             self.log.matched = self.log.last
         self.followers.clear()
@@ -197,14 +202,16 @@ class ChainCore(LoggedCore):
 
     def end_turn(self, now_ns: int) -> None:
         """Commit, forward entries to the successors, acknowledge to the predecessor, and process reads."""
-        if not self.leases.fenced(now_ns):  # Otherwise a removed node may still hold a lease.
+        # While fenced, a removed node may still hold a lease.
+        if not (self.leases.fenced(now_ns) or self.rollback.is_pending):
             if self.chain.position.is_tail:
                 self.commits.advance_commit()
             self.followers.replicate(now_ns, self.forward_limit())
         if self.commits.acknowledgement_due:
             self.commits.acknowledge()
         self.reads.send_query(now_ns)
-        self.reads.answer_peer_queries()
+        if not self.rollback.is_pending:
+            self.reads.answer_peer_queries()
         self.followers.has_pending_sends = False
 
     # -- the head
@@ -214,6 +221,8 @@ class ChainCore(LoggedCore):
         place = self.chain.position
         if not place.is_head:
             self.reply(request, Refused(REASON_NOT_LEADER, "not the head of the chain", place.head))
+        elif self.rollback.is_pending:
+            self.reply(request, Refused(REASON_NO_LEADER, UNCHECKED))
         elif self.incoming.installing:
             self.reply(request, Refused(REASON_OVERLOADED, "a snapshot is being installed", self.node))
         elif detail := self.overload_reason(payload):
@@ -228,8 +237,13 @@ class ChainCore(LoggedCore):
 
         Any replica that holds this entry also holds everything committed in earlier epochs.
         """
-        if self.chain.position.is_head and not (self.commits.has_epoch_entry() or self.incoming.installing):
+        if self.must_open_epoch():
             self.append(NOOP, b"")
+
+    def must_open_epoch(self) -> bool:
+        """Return True if this is the head, it may append, and the epoch has no entry yet."""
+        is_waiting = self.incoming.installing or self.rollback.is_pending
+        return self.chain.position.is_head and not (self.commits.has_epoch_entry() or is_waiting)
 
     def append(self, kind: int, payload: bytes) -> None:
         """Append an entry of the current epoch.
@@ -267,6 +281,8 @@ class ChainCore(LoggedCore):
             if log.matched <= log.durable:
                 self.commits.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
             self.commits.learn_commit(message.commit)
+            if log.matched >= message.commit and not self.chain.position.in_chain:
+                self.rollback.skip()
 
     def successor_progress(self, now_ns: int, sender: NodeId, message: Any) -> Progress | None:
         """Return the sender's progress and record the contact, or drop the message if not from a
@@ -308,9 +324,8 @@ class ChainCore(LoggedCore):
         Always False while a removed node may hold a lease, or while this tail's commit index may be out of
         date.
         """
-        return (
-            not self.leases.fenced(now_ns) and self.commits.knows_commit() and peer.match >= self.log.commit
-        )
+        is_waiting = self.leases.fenced(now_ns) or self.rollback.is_pending
+        return not is_waiting and self.commits.knows_commit() and peer.match >= self.log.commit
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
@@ -319,11 +334,30 @@ class ChainCore(LoggedCore):
         """
         return self.chain.reported_caught_up
 
+    # -- old copies
+
+    def compare_logs(self, sender: NodeId, message: Heartbeat) -> None:
+        """Check that this replica holds all that is committed, and all that has passed through it."""
+        order = (*self.chain.view.nodes, *self.chain.view.joining)
+        is_downstream = order.index(sender) > order.index(self.node)
+        required = max(message.commit, message.received if is_downstream else 0)
+        if self.rollback.on_report(sender, required > self.log.last):
+            self.open_epoch()
+            self.followers.has_pending_sends = True
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a peer has shown that this replica has lost entries."""
+        return self.rollback.is_outdated
+
     # -- reads and heartbeats
 
     def read(self, now_ns: int, request: RequestId) -> None:
         """Request an index at which a local read is linearizable."""
-        self.reads.read(now_ns, request)
+        if self.rollback.is_pending and self.chain.position.in_chain:
+            self.reply(request, Refused(REASON_NO_LEADER, UNCHECKED))
+        else:
+            self.reads.read(now_ns, request)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Process a peer's heartbeat: its lease grant, log position and commit index."""
@@ -332,6 +366,8 @@ class ChainCore(LoggedCore):
             return
         if sender == self.chain.position.tail and message.counted != self.chain.required_joiners:
             self.chain.require_for_commits(message.counted)
+        if self.rollback.is_pending and self.chain.position.in_chain:
+            self.compare_logs(sender, message)
         self.leases.on_heartbeat(now_ns, sender, message)
         if (peer := self.followers.progress.get(sender)) is not None:
             peer.last_contact_ns = now_ns
@@ -437,7 +473,7 @@ class ChainCore(LoggedCore):
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if place != position_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
-        if place.is_head and not self.commits.has_epoch_entry() and not self.incoming.installing:
+        if self.must_open_epoch():
             return "the head has no entry of its epoch"
         for peer in self.followers.peers:
             if peer.inflight and peer.inflight[-1][0] > log.durable:

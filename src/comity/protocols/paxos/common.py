@@ -16,6 +16,8 @@ from comity.replica.registers import DurabilityTracker, Report
 
 MAX_BALLOTS_PER_MS = 1000
 """An upper bound on the rate at which a replica uses ballots."""
+RESTART_BALLOTS_PER_MS = MAX_BALLOTS_PER_MS // 10
+"""Faster than a proposer uses ballots, and slow enough that peers with other clocks find them plausible."""
 
 RESERVED_BALLOTS_KEY = b"b"
 """The storage key of the upper bound of the reserved ballot counters. Client keys start with b"k"."""
@@ -68,7 +70,12 @@ class SharedState:
     def first_counter(self, recovered: int) -> int:
         """Return the ballot counter to start from after a restart: the `recovered` upper bound of the
         reservation, since any lower value may have been used.
+
+        An old copy of the disk has forgotten later ballots. A quorum of such copies would choose a value that
+        a newer replica then outranks, so the clock gives a second bound.
         """
+        if self.context.may_be_old_copy:
+            return max(recovered, self.context.wall_ms() * RESTART_BALLOTS_PER_MS)
         return recovered
 
     def reserve_ballots(self) -> None:

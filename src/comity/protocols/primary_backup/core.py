@@ -8,7 +8,7 @@ from typing import Any
 from comity.protocols.primary_backup.backup import Backup
 from comity.protocols.primary_backup.histories import IncomingHistory
 from comity.protocols.primary_backup.leases import Leases
-from comity.protocols.primary_backup.messages import Fenced
+from comity.protocols.primary_backup.messages import Fenced, Inquiry, InquiryReply, Present
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.primary import Primary
 from comity.protocols.primary_backup.records import (
@@ -35,7 +35,7 @@ from comity.replica import (
     RequestId,
     View,
 )
-from comity.replica.logged import COMMAND, LoggedCore
+from comity.replica.logged import COMMAND, Handler, LoggedCore, RollbackCheck
 
 INACTIVE = "this replica is not an active member"
 SUPERSEDED = "this replica has not received the latest membership yet"
@@ -63,7 +63,17 @@ class PrimaryBackupCore(LoggedCore):
         self.backup = Backup(options, self.view_state, self.log, self.leases, self.history)
         self.followers = self.primary.followers
         self.incoming: IncomingHistory = self.backup.incoming
-        self.handlers = {**self.primary.handlers, **self.backup.handlers, Fenced: self.on_fenced}
+        self.rollback = RollbackCheck(context)
+        self.inquiry_ns = NEVER
+        """When to repeat the inquiries that are unanswered."""
+        self.handlers: dict[type, Handler] = {
+            **self.primary.handlers,
+            **self.backup.handlers,
+            Fenced: self.on_fenced,
+            Present: self.on_present,
+            Inquiry: self.on_inquiry,
+            InquiryReply: self.on_inquiry_reply,
+        }
 
     # -- lifecycle
 
@@ -79,6 +89,7 @@ class PrimaryBackupCore(LoggedCore):
         if self.context.view.epoch > self.view_state.epoch:
             self.view(now_ns, self.context.view)
         else:
+            self.begin_rollback_check(now_ns)
             self.assume_role(now_ns)
         if not self.fresh:
             self.primary.on_restart(now_ns)
@@ -87,6 +98,8 @@ class PrimaryBackupCore(LoggedCore):
         """Handle the timers that have expired."""
         if self.view_state.role is PRIMARY:
             self.primary.wake(now_ns)
+        elif now_ns >= self.inquiry_ns:
+            self.inquire(now_ns)
         elif now_ns >= self.backup.read_index.retry_ns:
             self.backup.read_index.on_timer(now_ns, self.view_state.term, self.view_state.primary)
 
@@ -96,7 +109,7 @@ class PrimaryBackupCore(LoggedCore):
         if self.view_state.role is PRIMARY:
             rounds = self.primary.rounds
             return min(rounds.deadline_ns, rounds.commit_deadline_ns, self.primary.hold_deadline_ns)
-        return self.backup.read_index.retry_ns
+        return min(self.backup.read_index.retry_ns, self.inquiry_ns)
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
@@ -191,12 +204,13 @@ class PrimaryBackupCore(LoggedCore):
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.clear_role_state()
         self.view_state.adopt(view)
+        self.begin_rollback_check(now_ns)
         self.assume_role(now_ns)
 
     def assume_role(self, now_ns: int) -> None:
-        """Take up the role that the view assigns. A primary first finishes installing any snapshot."""
+        """Take up the role that the view assigns. A primary waits for any snapshot or rollback check."""
         role = self.view_state.assigned_role()
-        if role is OUTSIDE or (role is PRIMARY and self.incoming.installing):
+        if role is OUTSIDE or (role is PRIMARY and (self.incoming.installing or self.rollback.is_pending)):
             self.view_state.role = OUTSIDE
             self.backup.read_index.reject_all(INACTIVE)
         elif role is not self.view_state.role:
@@ -217,6 +231,42 @@ class PrimaryBackupCore(LoggedCore):
     def suspend_reads(self) -> None:
         """Move all pending local reads back to the waiting queue. Peers will retry their own."""
         self.backup.read_index.waiting_reads = [*self.primary.rounds.drain(), *self.backup.read_index.drain()]
+
+    # -- old copies
+
+    def begin_rollback_check(self, now_ns: int) -> None:
+        """Ask the others how far they have come, if this replica is to be primary but may be an old copy."""
+        self.rollback.begin(self.view_state.view)
+        self.inquire(now_ns)
+
+    def inquire(self, now_ns: int) -> None:
+        """Send an inquiry to each node that has yet to answer."""
+        unheard = sorted(self.rollback.unheard) if self.view_state.primary == self.node else []
+        for node in unheard:
+            self.disk.send(node, Inquiry(self.view_state.term))
+        self.inquiry_ns = now_ns + self.options.heartbeat_ns if unheard else NEVER
+
+    def on_present(self, now_ns: int, sender: NodeId, message: Present) -> None:
+        """Handle a backup's arrival in this view, before which it could not answer an inquiry."""
+        if self.view_state.primary == self.node and sender in self.rollback.unheard:
+            self.disk.send(sender, Inquiry(self.view_state.term))
+        else:
+            self.primary.on_present(now_ns, sender, message)
+
+    def on_inquiry(self, now_ns: int, sender: NodeId, message: Inquiry) -> None:
+        """Report this replica's term and commit index."""
+        self.disk.send(sender, InquiryReply(self.view_state.term, self.log.commit))
+
+    def on_inquiry_reply(self, now_ns: int, sender: NodeId, message: InquiryReply) -> None:
+        """Check that this replica knows all its own terms and, in sync mode, holds every committed entry."""
+        lacks_entries = self.options.sync and message.commit > self.log.last
+        if self.rollback.on_report(sender, lacks_entries or message.term > self.view_state.term):
+            self.assume_role(now_ns)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a peer has shown that this replica has lost entries or a term."""
+        return self.rollback.is_outdated
 
     # -- clients
 

@@ -58,6 +58,16 @@ class ReadIndexReply(messages.ReadIndexReply, frozen=True, tag=10):
     """The primary's response to ReadIndex."""
 
 
+class Inquiry(messages.Message, frozen=True, tag=11):
+    """A request from a restarted replica, before it acts as primary. Sent only from format 15 on."""
+
+
+class InquiryReply(messages.Message, frozen=True, tag=12):
+    """The response to Inquiry. `term` is the latest that the responder knows."""
+
+    commit: Natural
+
+
 Message = (
     Append
     | AppendReply
@@ -69,6 +79,8 @@ Message = (
     | SnapshotReply
     | ReadIndex
     | ReadIndexReply
+    | Inquiry
+    | InquiryReply
 )
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)

@@ -8,6 +8,7 @@ A `LoggedCore` is built from these components, none of which refers back to it:
   a snapshot.
 - In Raft and primary-backup, `HeartbeatRounds` confirms leadership for reads, and `ReadIndexClient` is the
   follower's side of a read.
+- In chain replication and primary-backup, `RollbackCheck` finds a replica that runs on an old copy.
 
 Each protocol derives its message types from those in `messages`.
 """
@@ -23,6 +24,7 @@ from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from comity.replica.logged.recovery import Appended, Base, LogRecovery, base_record, entry_record
 from comity.replica.logged.replicator import Replicator
+from comity.replica.logged.rollback import UNCHECKED, RollbackCheck
 from comity.replica.logged.snapshots import IncomingSnapshot, PartialSnapshot
 from comity.units import MILLISECOND_NS
 
@@ -36,6 +38,7 @@ __all__ = [
     "PROBE",
     "REPLICATE",
     "SNAPSHOT",
+    "UNCHECKED",
     "Appended",
     "Base",
     "DurabilityTracker",
@@ -53,6 +56,7 @@ __all__ = [
     "Progress",
     "ReadIndexClient",
     "Replicator",
+    "RollbackCheck",
     "base_record",
     "entry_record",
     "flaw_of",

@@ -1,6 +1,6 @@
 """A member that returns on an old copy of its data directory is not counted, unless no majority is left."""
 
-from itertools import permutations
+from itertools import cycle, permutations
 from random import Random
 
 import msgspec
@@ -273,3 +273,97 @@ def test_nothing_is_stored_or_shown_before_the_format_is_finalized():
         for frame in wal.scan(name, bytes(data), None, True, None).frames:
             boots = [msgspec.msgpack.decode(each) for group, _, each in frame.records if group == HOST_GROUP]
             assert all(len(boot) <= 4 for boot in boots)
+
+
+class RestoredMachines(Machines):
+    """Machines with entropy, which know after a restart that their disks may be copies."""
+
+    def __init__(self, seed):
+        self.random = Random(seed)
+        super().__init__(bounds=NodeLimits(flush_bytes=1))
+
+    def configured(self, config):
+        return msgspec.structs.replace(super().configured(config), entropy=self.random.randbytes(8))
+
+    def pass_time(self, milliseconds):
+        for _ in range(milliseconds // 100):
+            for node in [node for node, host in self.hosts.items() if host.incarnations.is_restarting]:
+                self.restart(node)
+            super().pass_time(100)
+
+    def group_core(self, node):
+        return self.hosts[node].router.replicas[max(self.hosts[node].router.replicas)].core
+
+
+MODES = {
+    "chain": ("chain",),
+    "sync": ("primary-backup",),
+    "async": ("primary-backup", "OPTION", "mode", "async"),
+    "paxos": ("paxos",),
+}
+HISTORIES = ("restarted", "unnoticed", "created", "removed", "running")
+"""What happens between the copies: each node restarts; too little for the progress records; the keyspace is
+created; each node is down long enough to leave the view; only writes.
+"""
+
+
+def restored_cluster(mode, order, history):
+    """Return a cluster that was put back from copies taken in `order`, with the keyspace `k`."""
+    cluster, copies = RestoredMachines(f"{order} {history}"), {}
+    if history == "created":
+        copies[order[0]] = cluster.snapshot(order[0])
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICATION", *MODES[mode]), within_ms=10_000) == OK
+    cluster.pass_time(300)
+    for node in order[len(copies) :]:
+        for _ in range(3):
+            assert cluster.call(node, ("SET", "k:old", node), within_ms=3000) == OK
+        if history != "unnoticed":
+            cluster.write(node)
+        cluster.engines[node].sync()  # Its replica can no longer give up these entries.
+        copies[node] = cluster.snapshot(node)
+        if history in {"restarted", "removed"}:
+            cluster.kill(node)
+            cluster.pass_time(2500 if history == "removed" else 0)
+            cluster.start(node)
+            cluster.wait_until_ready(1, 2, 3)
+    cluster.roll_back(copies)
+    return cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    ("order", "history"),
+    [
+        pytest.param(
+            order, history, marks=() if history == usual else pytest.mark.soak, id=f"{history}-{order}"
+        )
+        for order, usual in zip(permutations((1, 2, 3)), cycle(HISTORIES))
+        for history in HISTORIES
+    ],
+)
+def test_replicas_from_copies_of_different_ages_agree_and_keep_new_writes(mode, order, history):
+    cluster = restored_cluster(mode, order, history)
+    cluster.wait_until_ready(1, 2, 3)
+    restored = cluster.call(1, ("GET", "k:old"), within_ms=6000)
+    keys = ["k:old", "k:a", "k:b"]
+    for key in keys:
+        assert cluster.call(order[0], ("SET", key, "new"), within_ms=6000) == OK
+    for _ in range(50):
+        cluster.pass_time(100)
+        cores = [cluster.group_core(node) for node in order]
+        if mode == "paxos" or all(
+            len(core.current.nodes) == 3 and core.position == cores[0].position for core in cores
+        ):
+            break
+    else:
+        raise AssertionError([core.status() for core in cores])
+    assert not any(host.peers.last_contradiction for host in cluster.hosts.values())
+    # Each replica is read, as after a failover to it.
+    for node in order:
+        connection = cluster.connect(node)
+        cluster.send(node, connection, ("COMITY.CONSISTENCY", "eventual"), *(("GET", key) for key in keys))
+        cluster.run(200)
+        assert cluster.received(node, connection) == OK + b"$3\r\nnew\r\n" * 3
+    if mode == "chain":
+        assert restored == b"$1\r\n%d\r\n" % order[-1]
