@@ -390,5 +390,6 @@ class ReplicaFactory:
             may_stage_resync=lambda: context.format >= WITH_STAGED_RESYNC,
             may_offer_ballots=lambda: context.format >= WITH_PAXOS_CATCH_UP,
             may_be_old_copy=context.incarnation != context.start_count,
+            has_current_views=lambda: self.router.ready,
             silent=None if name == DEFAULT else self.peers.silent,
         )

@@ -139,6 +139,8 @@ class ChainCore(LoggedCore):
         leases = self.leases
         if now_ns >= leases.deadline_ns:
             leases.send_heartbeat(now_ns)
+            if self.rollback.on_timer(now_ns, self.chain.view.joining):
+                self.on_check_passed()
             if not leases.fenced(now_ns):
                 self.followers.retransmit(now_ns, self.commits.own_match())
                 if self.chain.view.joining:  # The tail may have stopped waiting for a joining node.
@@ -342,8 +344,12 @@ class ChainCore(LoggedCore):
         is_downstream = order.index(sender) > order.index(self.node)
         required = max(message.commit, message.received if is_downstream else 0)
         if self.rollback.on_report(sender, required > self.log.last):
-            self.open_epoch()
-            self.followers.has_pending_sends = True
+            self.on_check_passed()
+
+    def on_check_passed(self) -> None:
+        """Resume the work that waited for the comparison."""
+        self.open_epoch()
+        self.followers.has_pending_sends = True
 
     @property
     def is_outdated(self) -> bool:

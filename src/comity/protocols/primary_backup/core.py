@@ -99,6 +99,9 @@ class PrimaryBackupCore(LoggedCore):
         if self.view_state.role is PRIMARY:
             self.primary.wake(now_ns)
         elif now_ns >= self.inquiry_ns:
+            view = self.view_state.view
+            if self.rollback.on_timer(now_ns, view.joining if self.options.sync else view.everyone()):
+                self.assume_role(now_ns)
             self.inquire(now_ns)
         elif now_ns >= self.backup.read_index.retry_ns:
             self.backup.read_index.on_timer(now_ns, self.view_state.term, self.view_state.primary)

@@ -1,16 +1,25 @@
 """A member that returns on an old copy of its data directory is not counted, unless no majority is left."""
 
+from functools import partial
 from itertools import cycle, permutations
 from random import Random
+from unittest.mock import patch
 
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.waiting import run_until
 
 from comity.formats import wal
 from comity.formats.versions import FIRST, WITH_PROGRESS_RECORDS, Formats
 from comity.node import NodeLimits
+from comity.node.control.controller import Controller
+from comity.node.groups import factory
 from comity.node.storage.wal import HOST_GROUP
+from comity.protocols.chain.core import ChainCore
+from comity.protocols.primary_backup.core import PrimaryBackupCore
+from comity.replica import CoreContext
+from comity.replica.logged import RollbackCheck
 
 OK = b"+OK\r\n"
 
@@ -278,9 +287,9 @@ def test_nothing_is_stored_or_shown_before_the_format_is_finalized():
 class RestoredMachines(Machines):
     """Machines with entropy, which know after a restart that their disks may be copies."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, count=3):
         self.random = Random(seed)
-        super().__init__(bounds=NodeLimits(flush_bytes=1))
+        super().__init__(count, bounds=NodeLimits(flush_bytes=1))
 
     def configured(self, config):
         return msgspec.structs.replace(super().configured(config), entropy=self.random.randbytes(8))
@@ -290,6 +299,13 @@ class RestoredMachines(Machines):
             for node in [node for node, host in self.hosts.items() if host.incarnations.is_restarting]:
                 self.restart(node)
             super().pass_time(100)
+
+    def set(self, key, node=1):
+        """Write while the links come back, and return the reply."""
+        connection = self.connect(node)
+        self.send(node, connection, ("SET", key, "new"))
+        run_until(self.pass_time, lambda: (node, connection) in self.replies)
+        return self.received(node, connection)
 
     def group_core(self, node):
         return self.hosts[node].router.replicas[max(self.hosts[node].router.replicas)].core
@@ -305,6 +321,7 @@ HISTORIES = ("restarted", "unnoticed", "created", "removed", "running")
 """What happens between the copies: each node restarts; too little for the progress records; the keyspace is
 created; each node is down long enough to leave the view; only writes.
 """
+USUAL_CASES = tuple(zip(permutations((1, 2, 3)), cycle(HISTORIES)))
 
 
 def restored_cluster(mode, order, history):
@@ -338,12 +355,27 @@ def restored_cluster(mode, order, history):
         pytest.param(
             order, history, marks=() if history == usual else pytest.mark.soak, id=f"{history}-{order}"
         )
-        for order, usual in zip(permutations((1, 2, 3)), cycle(HISTORIES))
+        for order, usual in USUAL_CASES
         for history in HISTORIES
     ],
 )
 def test_replicas_from_copies_of_different_ages_agree_and_keep_new_writes(mode, order, history):
-    cluster = restored_cluster(mode, order, history)
+    check_agreement(restored_cluster(mode, order, history), mode, order)
+
+
+@pytest.mark.slow
+def test_old_async_primary_that_starts_long_before_the_others_waits_for_them():
+    cluster = restored_cluster("async", (1, 2, 3), "restarted")
+    cluster.kill(2)
+    cluster.kill(3)
+    cluster.pass_time(3000)
+    assert cluster.group_core(1).status()["role"] == "outside"
+    cluster.start(2)
+    cluster.start(3)
+    check_agreement(cluster, "async", (1, 2, 3))
+
+
+def check_agreement(cluster, mode, order):
     cluster.wait_until_ready(1, 2, 3)
     restored = cluster.call(1, ("GET", "k:old"), within_ms=6000)
     keys = ["k:old", "k:a", "k:b"]
@@ -367,3 +399,146 @@ def test_replicas_from_copies_of_different_ages_agree_and_keep_new_writes(mode, 
         assert cluster.received(node, connection) == OK + b"$3\r\nnew\r\n" * 3
     if mode == "chain":
         assert restored == b"$1\r\n%d\r\n" % order[-1]
+
+
+def with_keyspace_on(nodes, mode):
+    """Return a cluster whose keyspace `k` has these replicas, of which none leads the metadata group."""
+    cluster = RestoredMachines(0, count=max(nodes) + 1)
+    assert cluster.hosts[1].default.is_leader
+    words = ("KEYSPACE", "CREATE", "k", "REPLICATION", *MODES[mode], "REPLICAS", len(nodes))
+    assert cluster.call(1, (*words, "NODES", ",".join(map(str, nodes))), within_ms=10_000) == OK
+    assert cluster.set("k:a") == OK
+    return cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trouble", ["broken link", "full disk"])
+def test_async_backup_that_once_restarted_takes_over_although_another_cannot_answer(trouble):
+    cluster = with_keyspace_on((2, 3, 4), "async")
+    cluster.restart(3)
+    cluster.wait_until_ready(3)
+    if trouble == "full disk":
+        cluster.disk_full.add(4)
+    else:
+        cluster.partitioned = {3, 4}
+        cluster.cut |= {(3, 4), (4, 3)}
+    cluster.kill(2)
+    assert cluster.set("k:a", node=3) == OK
+    assert cluster.group_core(3).current.nodes == (3, 4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["chain", "sync", "async"])
+def test_restarted_replica_serves_although_a_joining_node_cannot_answer(mode):
+    cluster = with_keyspace_on((2, 3, 4), mode)
+    cluster.kill(4)
+    run_until(cluster.pass_time, lambda: cluster.group_core(2).current.nodes == (2, 3))
+
+    def fill_disk_on_joining(node, turn):
+        if node == 4 and any(
+            each.view and each.view.joining for each in cluster.hosts[4].router.replicas.values()
+        ):
+            cluster.disk_full.add(4)
+
+    cluster.start(4)
+    cluster.turned = fill_disk_on_joining
+    run_until(cluster.pass_time, lambda: cluster.disk_full)
+    assert cluster.set("k:a") == OK
+    cluster.restart(2)
+    assert cluster.set("k:a") == OK
+    assert cluster.group_core(2).current.joining == (4,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["chain", "sync"])
+@patch.object(Controller, "_caught_up_nodes", lambda *_: ())  # Node 3 never finishes joining.
+def test_only_member_continues_in_a_new_epoch_if_a_joining_node_is_ahead(mode):
+    cluster = with_keyspace_on((2, 3), mode)
+    cluster.kill(3)
+    run_until(cluster.pass_time, lambda: cluster.group_core(2).current.nodes == (2,))
+    cluster.start(3)
+    run_until(cluster.pass_time, lambda: cluster.group_core(2).caught_up)
+    copy, epoch = cluster.snapshot(2), cluster.group_core(2).current.epoch
+    assert [cluster.call(1, ("SET", "k:a", value)) for value in range(3)] == [OK] * 3
+    cluster.run(50)
+    cluster.roll_back({2: copy})
+    assert cluster.set("k:b") == OK
+    assert (2, "replica outdated") in {note[:2] for note in cluster.notes}
+    assert cluster.group_core(2).current.epoch > epoch
+
+
+def unchecked(core, name):
+    """Return a patch with which one method of a core acts as if the comparison had passed."""
+    method = getattr(core, name)
+
+    def mutant(self, *arguments):
+        with patch.object(self.rollback, "is_pending", False):
+            return method(self, *arguments)
+
+    return core, name, mutant
+
+
+def ignoring(field):
+    """Return a patch with which a primary ignores one field of the replies to its inquiry."""
+    method = PrimaryBackupCore.on_inquiry_reply
+
+    def mutant(self, now_ns, sender, message):
+        method(self, now_ns, sender, msgspec.structs.replace(message, **{field: 0}))
+
+    return PrimaryBackupCore, "on_inquiry_reply", mutant
+
+
+def restoring(mode):
+    order, history = USUAL_CASES[0]
+    return partial(
+        test_replicas_from_copies_of_different_ages_agree_and_keep_new_writes, mode, order, history
+    )
+
+
+def nobody_is_ahead(check, peer, is_ahead, count=RollbackCheck.on_report):
+    return count(check, peer, False)
+
+
+def keeping_the_epoch(controller, keyspace, remove=Controller._view_without_outdated):
+    view = remove(controller, keyspace)
+    return None if view and view.nodes == keyspace.view.nodes else view
+
+
+MUTANTS = {
+    "chain does not compare": (restoring("chain"), RollbackCheck, "on_report", nobody_is_ahead),
+    "head opens its epoch first": (restoring("chain"), *unchecked(ChainCore, "must_open_epoch")),
+    "chain reads first": (restoring("chain"), *unchecked(ChainCore, "read")),
+    "chain reports nothing": (restoring("chain"), ChainCore, "is_outdated", False),
+    "primary starts first": (restoring("sync"), *unchecked(PrimaryBackupCore, "assume_role")),
+    "primary may lack commits": (restoring("sync"), *ignoring("commit")),
+    "primary may lack terms": (restoring("async"), *ignoring("term")),
+    "primary reports nothing": (restoring("sync"), PrimaryBackupCore, "is_outdated", False),
+    "outdated replica stays": (restoring("sync"), Controller, "_view_without_outdated", lambda *_: None),
+    "outdated only member waits": (
+        partial(test_only_member_continues_in_a_new_epoch_if_a_joining_node_is_ahead, "sync"),
+        Controller,
+        "_view_without_outdated",
+        keeping_the_epoch,
+    ),
+    "wait has no limit": (
+        partial(test_restarted_replica_serves_although_a_joining_node_cannot_answer, "sync"),
+        RollbackCheck,
+        "on_timer",
+        lambda *_: False,
+    ),
+    "wait ends without a majority": (
+        test_old_async_primary_that_starts_long_before_the_others_waits_for_them,
+        factory,
+        "CoreContext",
+        lambda **fields: CoreContext(**fields | {"has_current_views": lambda: True}),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_mutant_is_caught(monkeypatch, mutant):
+    test, *change = MUTANTS[mutant]
+    monkeypatch.setattr(*change)
+    with pytest.raises(AssertionError):
+        test()
