@@ -10,6 +10,7 @@ from tests.support.protocols.cluster import Node
 from tests.unit.protocols.paxos.cluster import FAST, MS, Cluster, MemoryCells
 from tests.unit.protocols.paxos.semantics import command, result
 
+from comity.protocols.paxos.common import SharedState
 from comity.replica import Answered, CoreContext
 
 
@@ -39,3 +40,10 @@ def test_write_at_two_old_copies_is_kept_when_the_newest_returns(
     outcome = cluster.ask(newest, b"key", command("GET"), writes=False)
     assert isinstance(outcome, Answered)
     assert result(outcome.reply) == "new"
+
+
+@pytest.mark.slow
+def test_mutant_that_ignores_the_clock_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SharedState, "first_counter", lambda _, recovered: recovered)
+    with pytest.raises(AssertionError, match="'old' == 'new'"):
+        test_write_at_two_old_copies_is_kept_when_the_newest_returns(1, 2, 3)
