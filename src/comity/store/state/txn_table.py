@@ -94,7 +94,7 @@ class TxnTable:
         self._reply_bytes = 0
         self.floors: dict[int, tuple[int, int]] = {}
         """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
-        self.on_incarnation: Callable[[int, int], None] = lambda *_: None
+        self.on_incarnation: Callable[[int, int], None] | None = None
         """Receives a coordinator and its incarnation when its floor moves to a new one."""
         self._writers: dict[bytes, TxnId] = {}
         self._readers: Counter[bytes] = Counter()
@@ -198,7 +198,7 @@ class TxnTable:
         node, incarnation, number = name
         before = self.floors.get(node, (0, 0))
         self.floors[node] = max(before, (incarnation, number))
-        if incarnation > before[0]:
+        if incarnation > before[0] and self.on_incarnation is not None:
             self.on_incarnation(node, incarnation)
         if exactly:
             if (outcome := self.outcomes.get(name)) is not None:

@@ -37,6 +37,7 @@ EVENTS_BY_ALERT = {
 }
 IN_THE_VERDICT_WITHOUT_ALERT = (
     *("keyspace of the settings failed", "move given up", "replicas differ", "scrub found damage"),
+    "old copy accepted",
     "insecure: whoever reaches a port of this node may do everything, unless there are users",
 )
 ABOUT_NO_TASK = (
@@ -50,6 +51,7 @@ ABOUT_NO_TASK = (
     # Work that is done
     *("file restored", "siblings dropped", "torn end of the log cut"),
     "kept log is unreadable",  # The segment is given up, and a snapshot replaces it.
+    "replica outdated",  # The controller removes it, and it catches up as a joining replica.
 )
 
 
