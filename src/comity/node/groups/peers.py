@@ -125,9 +125,9 @@ class Peers:
     """Receives the events of peer connections."""
     gateway_incarnations: Callable[[], Mapping[int, int]] = dict
     """Returns the lowest valid incarnation of each recorded gateway."""
-    accepted_copies_ns: dict[int, int] = field(default_factory=dict, init=False)
+    accepted_copies_ns: dict[int, int] = field(default_factory=dict)
     """When each peer was accepted on an old copy of its data directory, for want of a majority."""
-    newer_members: set[int] = field(default_factory=set, init=False)
+    newer_members: set[int] = field(default_factory=set)
     """The peers that have just accepted this node as an old copy. It replicates only with them."""
     announced_incarnations: dict[int, int] = field(default_factory=dict)
     """The incarnation in each peer's last `IncarnationNotice`."""

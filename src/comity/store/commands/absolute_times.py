@@ -27,7 +27,6 @@ from comity.store.types.data_type import RdbValue
 from comity.store.types.registry import open_payload
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS
 from comity.store.values.records import split_record
-from comity.store.values.value import HASH
 
 MAX_SKEW_MS = 5_000
 """How far the time of a log or a key may be ahead of this node's clock and still count as ordinary skew."""
@@ -103,7 +102,7 @@ def _restore_block(args: Sequence[bytes]) -> Iterator[int]:
 def _fields_of_payload(payload: bytes) -> Iterator[int]:
     """Yield the expiry times of the hash fields in the output of DUMP."""
     data_type, codec, reader = open_payload(payload)
-    if codec.route == "commands" and data_type.kind is HASH:
+    if codec.route == "commands" and data_type.kind and data_type.kind.has_field_ttls:
         version = payload[-FOOTER_BYTES:][:2]
         yield from _nested(codec.commands(RdbValue(b"", reader, version, 0, iter)))
 
