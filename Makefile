@@ -3,7 +3,11 @@ MAKEFLAGS += --no-print-directory
 export NO_MKDOCS_2_WARNING := 1
 # Nodes and tests are many processes, which start twice as fast from bytecode.
 unexport PYTHONDONTWRITEBYTECODE
-PYTHON ?= python3
+# The first supported Python on the PATH. If there is none, python3 explains what is needed.
+ifndef PYTHON
+PYTHON := $(shell for each in python3 python3.14 python3.13 python3.12 python3.11; do \
+	$$each tools/environment.py --check 2>/dev/null && echo $$each && exit; done; echo python3)
+endif
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 PIP    := $(BIN)/python -m pip install -qq --no-compile --disable-pip-version-check

@@ -10,9 +10,8 @@ import sys
 # Even Python 2 must be able to parse this file, so it has no f-strings or annotations.
 if not (3, 11) <= sys.version_info[:2] <= (3, 14):
     sys.exit(
-        "comity needs Python 3.11 to 3.14, and {} is {}.{}; name another: make PYTHON=python3.12 up".format(
-            sys.executable, *sys.version_info[:2]
-        )
+        "comity needs Python 3.11 to 3.14, and {} is {}.{}; put one of those on the PATH and leave PYTHON "
+        "unset, or give make its path in PYTHON".format(sys.executable, *sys.version_info[:2])
     )
 
 import hashlib
