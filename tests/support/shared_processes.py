@@ -93,13 +93,15 @@ class Client:
 
 
 class SharedProcesses:
-    """Two databases of format 13, and their processes. To kill one, remove it from `running`."""
+    """Two databases in one format, and their processes. To kill one, remove it from `running`."""
 
-    def __init__(self, kind=POSTGRESQL):
+    def __init__(self, kind=POSTGRESQL, version=13):
         self.engine, self.running, self.calls = SimulatedEngine(), [], Counter()
         self.engine.abilities = ABILITIES[kind]
         names = [shared.space_name("test", database) for database in range(2)]
-        self.spaces = {name: join_shared(self.engine, name, "test", at, 13) for at, name in enumerate(names)}
+        self.spaces = {
+            name: join_shared(self.engine, name, "test", at, version) for at, name in enumerate(names)
+        }
         self.now_ms, self._started, self._delayed = 0, 0, []
 
     @property

@@ -162,6 +162,7 @@ WITH_RANDOM_INCARNATIONS = 15
 WITH_STOPPED_CLOCKS = 15
 WITH_PROGRESS_RECORDS = 15
 WITH_PASSED_TIMES = 15
+WITH_SHARED_SCRIPTS = 15
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -83,6 +83,13 @@ BACKGROUND_TASKS = (
         is_logged_once=True,
     ),
     BackgroundTask(
+        "shared-scripts",
+        "scripts are not shared",
+        "cannot store scripts for other processes ({}); check the backend",
+        "scripts are shared again",
+        is_logged_once=True,
+    ),
+    BackgroundTask(
         "save",
         "export failed",
         "cannot save an RDB file ({}); check --export-dir and repeat BGSAVE",

@@ -53,6 +53,7 @@ class TimerId(IntEnum):
     LONG_SCRIPTS = auto()
     SCRIPT_STATUSES = auto()
     SCRIPT_ROTATIONS = auto()
+    SHARED_SCRIPTS = auto()
     ALERTS = auto()
     CLOCK = auto()
     BACKUP = auto()

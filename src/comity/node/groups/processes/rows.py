@@ -3,6 +3,7 @@
     h  process ID             the `Head` of a process's log
     i                         follows all heads, so that one scan shows that there are no more
     l  process ID + number    a `Part` of that log
+    s, t                      see `script_rows`
 
 They have a namespace of their own, which does not depend on the format of the keys. It has no description and
 no row in the area of keys, so a release that does not know it takes it for an empty shard.

@@ -40,6 +40,7 @@ from comity.node.txn.lua.functions import FunctionLibraries
 from comity.node.txn.lua.long_scripts import LongScript, LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
 from comity.node.txn.lua.script_run import ScriptRun
+from comity.node.txn.lua.shared import SharedScripts
 from comity.node.txn.lua.usage import call_with_usage
 from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.transaction import ResolvedCommands
@@ -102,6 +103,10 @@ class ScriptRunner(Commands):
         self.lua = new_interpreter(self.context, SHORT_SCRIPT_LIMITS)
         self._gate = self.admission.access.gate
         self.cache = ScriptCache(self.context, self.peers, self.lua)
+        self.shared = (
+            SharedScripts(self.clients, self.cache, self.peers.config) if self.context.is_disposable else None
+        )
+        scripts = self.shared or self.cache
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.context.settings.watch(self._configure)
         self.declare(
@@ -125,11 +130,11 @@ class ScriptRunner(Commands):
                 complexity="depends on the function", min_format=WITH_COLLECTIONS),
             NodeCommand("SCRIPT", -2, "", None, "scripting", "2.6.0", "Manage the script cache",
                 complexity=PER_SUBCOMMAND, min_format=WITH_COLLECTIONS),
-            subcommand("SCRIPT LOAD script", 3, "noscript stale", self.cache.load, "2.6.0",
+            subcommand("SCRIPT LOAD script", 3, "noscript stale", scripts.load, "2.6.0",
                 "Add a script to the script cache of every node"),
-            subcommand("SCRIPT EXISTS sha1...", -3, "noscript", self.cache.exists, "2.6.0",
+            subcommand("SCRIPT EXISTS sha1...", -3, "noscript", scripts.exists, "2.6.0",
                 "Check whether scripts are in the script cache"),
-            subcommand("SCRIPT FLUSH [ASYNC|SYNC]", -2, "noscript", self.cache.flush, "2.6.0",
+            subcommand("SCRIPT FLUSH [ASYNC|SYNC]", -2, "noscript", scripts.flush, "2.6.0",
                 "Clear the script cache of this node"),
             subcommand("SCRIPT KILL", 2, "noscript allow_busy",
                 ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)), "2.6.0",
@@ -199,7 +204,7 @@ class ScriptRunner(Commands):
             program = function
         else:
             if name not in _SHA_COMMANDS:
-                sha = self.cache.register(args[1])
+                sha = (self.shared or self.cache).register(args[1])
             elif (sha := args[1].lower()) not in self.cache.named:
                 if sha not in self.cache.programs:
                     raise ScriptError(NO_SCRIPT[1:-2])

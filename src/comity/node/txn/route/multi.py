@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
@@ -53,7 +54,10 @@ class MultiQueue(Commands):
         connection, info, args = request.connection, request.info, request.commands[0]
         reply: bytes | None
         if info.name == "exec" or (info.name == "client" and is_exec_once(args)):
-            self.exec.submit(request)
+            if (shared := self.exec.runner.shared) and (shas := self._missing_scripts(connection)):
+                shared.fetch(request, shas, partial(self.exec.submit, request))
+            else:
+                self.exec.submit(request)
             return
         if info.name == "discard":
             connection.multi.discard()
@@ -76,6 +80,11 @@ class MultiQueue(Commands):
             return
         if reply is not None:
             self.clients.answer(connection, reply, executed=None if reply[:1] == b"-" else request)
+
+    def _missing_scripts(self, connection: Connection) -> list[bytes]:
+        """Return the SHA-1 of each script that a queued command names, and that is not in the cache."""
+        queued, lacks_script = connection.multi.commands or (), self.exec.runner.lacks_script
+        return [args[1].lower() for info, args in queued if info.runs_script and lacks_script(args)]
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, limits = connection.multi.commands, self.context.request_limits

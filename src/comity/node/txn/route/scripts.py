@@ -42,6 +42,8 @@ class ScriptRouter(Stage):
             if connection.address and self.runner.takes_work(args) and not connection.is_on_trial:
                 self.context.work_taken_ns = self.context.now_ns
             self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=True)
+        elif self.runner.shared and self.runner.lacks_script(args):
+            self.runner.shared.fetch(request, [args[1].lower()], partial(self._start, request))
         elif self.runner.lacks_script(args) and self.runner.peers.up:
             # Another node may have acknowledged SCRIPT LOAD. A round trip lets its copy arrive.
             self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=False)
