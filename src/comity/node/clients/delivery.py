@@ -15,7 +15,7 @@ from comity.node.clients.plain import answer_at_once, answer_plain
 from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.requeueing import Clients, Requeueing
-from comity.node.clients.wording import naming_database, reworded, reworded_within
+from comity.node.clients.wording import naming_database, naming_unsupported_option, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
     INDETERMINATE,
@@ -161,6 +161,8 @@ class Delivery:
             failed or request.finish is not None or request.info.has_nested_replies
         ) and connection.number in self.clients.connections:
             replies = list(map(reworded_within if request.info.has_nested_replies else reworded, replies))
+            if failed and len(request.commands) >= len(replies):
+                replies = list(map(naming_unsupported_option, request.commands, replies))
         connection.add_replies(replies)
         self.accounting.on_answered(
             request, replies, failed or (request.finish is not None and has_error(replies))

@@ -103,6 +103,8 @@ _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = b"-EXECABORT Transaction discarded because of: "
 """The prefix of an EXEC error that quotes another error."""
 _NOT_RANGE_PARTITIONED = b"-" + ranges.NOT_RANGE_PARTITIONED_ERROR.partition(b"%b")[0]
+_MISREAD_XADD = (b"-ERR wrong number of arguments", b"-ERR Invalid stream ID")
+_NO_IDMP = b"-ERR XADD with IDMP or IDMPAUTO is not supported; use CLIENT ONCE to make a retry safe\r\n"
 _LENGTH_PREFIXED_TYPES = b"$=!"
 """The RESP types whose header gives the length of a payload."""
 
@@ -148,6 +150,14 @@ def naming_database(keyspace: str, replies: list[bytes]) -> list[bytes]:
         return replies
     error = b"-%b\r\n" % (ranges.NOT_RANGE_PARTITIONED_ERROR % ((keyspace.encode(),) * 3))
     return [error if reply.startswith(_NOT_RANGE_PARTITIONED) else reply for reply in replies]
+
+
+def naming_unsupported_option(args: list[bytes], reply: bytes) -> bytes:
+    """Explain the error for XADD with an option of Redis 8.6, which the state machine takes for an ID."""
+    if not reply.startswith(_MISREAD_XADD) or args[0].upper() != b"XADD" or b"*" not in args[2:]:
+        return reply
+    options = {word.upper() for word in args[2 : args.index(b"*", 2)]}
+    return reply if options.isdisjoint((b"IDMP", b"IDMPAUTO")) else _NO_IDMP
 
 
 def reworded_within(reply: bytes) -> bytes:

@@ -101,3 +101,16 @@ def test_monitoring_commands_show_no_internal_commands() -> None:
     assert [name for name in INTERNAL if name in seen.upper()] == []
     assert b"ONCE" not in seen
     assert not GROUP_NAME.search(seen)
+
+
+@pytest.mark.parametrize("options", ["IDMP producer 1", "idmpauto producer", "MAXLEN ~ 5 IDMP producer 1"])
+def test_idempotent_xadd_is_reported_as_unsupported(options):
+    cluster = Cluster(3)
+    cluster.elect()
+    idempotent = ("XADD", "s", *options.split(), "*", "field", "value")
+    for node in cluster.hosts:
+        assert cluster.call(node, idempotent).startswith(b"-ERR XADD with IDMP or IDMPAUTO is not supported")
+    first, second, third = cluster.call(
+        1, ("DEL", "s"), idempotent, ("XADD", "s", "*", "a", "b", "IDMP")
+    ).splitlines()
+    assert (first, b"not supported" in second, b"wrong number" in third) == (b":0", True, True)
