@@ -9,9 +9,10 @@ executing, both sides would wait forever. So a client that does not read goes th
    This lets a pipeline of any length finish if its replies are small.
 3. Nothing can proceed. The client is disconnected once it has read nothing for `output_patience_ns`.
 
-A client that only sends faster than the node executes is not read ahead, since it is never stuck. A large
-backlog alone disconnects no client. While the replies of all clients together exceed their limit, large reads
-wait, see `comity.node.clients.output_room`.
+A client that only sends faster than the node executes is never stuck, but may have a timeout for sending, and
+then sends its pipeline again. It is read ahead too, while it holds less than it leaves to others of its kind.
+A large backlog alone disconnects no client. While the replies of all clients together exceed their limit,
+large reads wait, see `comity.node.clients.output_room`.
 
 A connection that the node closes may still be sending its pipeline. Its input is read and discarded until
 its last replies are sent.
@@ -323,6 +324,8 @@ class Backlogs:
             data = backlog.requests.popleft()
             backlog.request_bytes -= len(data)
             self._request_bytes -= len(data)
+            if backlog.has_ended and not backlog.reply_bytes:
+                backlog.restart_clock(self.driver.loop.time())  # It may have turned its replies off.
             self._deliver(backlog.number, data)
             self._report_end(backlog)
             self._update(backlog)
@@ -333,8 +336,15 @@ class Backlogs:
         if backlog.request_bytes >= bounds.connection_input_bytes:
             return False
         if not backlog.is_buffer_full:
-            # A waiting client is never dropped, so it must not take the room of the others.
-            return backlog.is_waiting and self._request_bytes < self._input_bytes // 2
+            # Such a client is never dropped, so half of the room is kept for those that would be stuck.
+            free_bytes = self._input_bytes // 2 - self._request_bytes
+            if backlog.is_waiting:
+                return free_bytes > 0
+            return (
+                backlog.request_bytes < free_bytes
+                and self._is_authenticated(backlog)
+                and not self.driver.host.client_input.is_throttled(backlog.number)
+            )
         # One chunk always fits. It shows whether the client has more to send.
         return not backlog.requests or (
             self._request_bytes < self._input_bytes and self._is_authenticated(backlog)

@@ -67,6 +67,7 @@ class Port:
         self.reasons: list[str] = []
         self.resumed: list[Any] = []
         self.subscribers: set[int] = set()
+        self.throttled: set[int] = set()
         context = node_context(NodeLimits(**bounds))
         self.early_replies = SimpleNamespace(held_bytes=lambda _: 0)
         self.room = OutputRoom(context, Waits(context, self.resumed.append))
@@ -79,6 +80,7 @@ class Port:
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
                 is_waiting=lambda _: False,
+                is_throttled=self.throttled.__contains__,
                 receives_pushes=self.subscribers.__contains__,
                 on_writable=lambda number, ok: self.writable_events.append((number, ok)),
             ),
@@ -224,6 +226,35 @@ def test_client_that_reads_nothing_is_read_up_to_the_limit_and_then_closed(
     assert not patient.is_closing()
 
 
+def send_ahead(port: Port, client: Client, transport: Socket) -> int:
+    """Send to a node that takes no input from the client. Return the megabytes that it has read."""
+    backlogs, sent = port.port.backlogs, 0
+    backlogs.set_paused(backlogs.open(client.number, cast("asyncio.Transport", transport)), True)
+    while transport.reading and sent < 100:
+        client.data_received(bytes(MEGABYTE))
+        sent += 1
+    return sent
+
+
+def test_fast_senders_are_read_ahead_and_each_leaves_room_for_the_others(monkeypatch):
+    port = Port(monkeypatch, input_bytes=64 * MEGABYTE)
+    senders = [port.client() for _ in range(7)]
+    assert [send_ahead(port, *each) for each in senders] == [16, 8, 4, 2, 1, 1, 0]
+    stuck, transport = port.client()
+    port.answer(stuck, 40 * MEGABYTE)
+    assert send_ahead(port, stuck, transport) == 32
+    port.advance(1000)
+    assert not any(transport.is_closing() for _, transport in senders)
+
+
+def test_throttled_or_unauthenticated_sender_is_not_read_ahead(monkeypatch):
+    port = Port(monkeypatch)
+    throttled, stranger = port.client(), port.client()
+    port.throttled.add(throttled[0].number)
+    port.port.driver.host.clients.connections[stranger[0].number].login.permissions = None
+    assert [send_ahead(port, *throttled), send_ahead(port, *stranger)] == [0, 0]
+
+
 def test_execution_resumes_at_the_input_limit_while_replies_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
     port = Port(monkeypatch, connection_input_bytes=MEGABYTE)
     client, _ = port.client()
@@ -268,7 +299,7 @@ class Input:
             config=SimpleNamespace(bounds=NodeLimits()),
             client_input=client_input,
             context=node_context(NodeLimits()),
-            clients=SimpleNamespace(has_work=True, output_room=Mock(is_full=False)),
+            clients=SimpleNamespace(has_work=True, connections={}, output_room=Mock(is_full=False)),
             fast_path=SimpleNamespace(after_client_input=lambda: None),
         )
         driver = SimpleNamespace(
