@@ -85,7 +85,7 @@ LESSONS = {
         "with likes: will use gossip, and all other keys stay in Raft.",
         Step(f"{CREATE} likes --replication gossip", CREATED),
         CUT,
-        "Raft stays available on the majority side. Node 3 retries for five seconds and then returns an "
+        "Raft stays available on the majority side. Node 3 retries for 4.5 seconds and then returns an "
         "error.",
         Step("@1 SET seat taken"),
         Step("@3 GET seat", r"\(error\) CLUSTERDOWN.*"),

@@ -546,7 +546,9 @@ class GroupProxy(RemoteGroup):
         run, replies = inflight.client_request, inflight.checked_replies(replies)
         self.waiting_bytes -= run.size
         if not replies[-1].startswith(TIMEOUT_PREFIXES):
-            if not inflight.is_overdue:  # The link may have dropped it, and the requests behind it too.
+            # The link may have dropped an overdue request, and those behind it too. Without a log, the
+            # writes behind a retried request cannot follow it, and still wait for the lost replica.
+            if not inflight.is_overdue and (self.has_log or not inflight.retried):
                 self.deadlines.on_progress(run.arrived_ns)
         elif (
             replies[-1] != MOVED

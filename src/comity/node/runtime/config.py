@@ -53,7 +53,8 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits on a node's queues, buffers and timeouts, in bytes, counts and nanoseconds."""
 
     # After this time a command is rejected if it certainly did not run, or else reported as indeterminate.
-    request_deadline_ns: int = 5 * SECOND_NS
+    # The default ends before the 5 s after which redis-py and go-redis send the command again.
+    request_deadline_ns: int = 4500 * MILLISECOND_NS
     resend_ns: int = 400 * MILLISECOND_NS
     """How long a node first waits for a forwarded batch to be applied before it sends it to the leader
     again.

@@ -30,7 +30,7 @@ from comity.ops.redis_connection import connect, explain_error
 PAUSE_S = 120
 """How long a pause outlasts its last renewal. It exceeds the time that systemd gives a service to stop."""
 RUNNING_WRITES_S = 5.0
-"""The time for the writes that began before the pause, which is the nodes' default request deadline."""
+"""The time for the writes that began before the pause, which exceeds the nodes' default request deadline."""
 BACKUP_TIMEOUT_S = 60.0
 """How long writes wait for the last recovery point, unless the operator has set a timeout."""
 GATEWAY_TIMEOUT_S = 60.0

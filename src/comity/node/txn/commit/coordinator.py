@@ -27,6 +27,7 @@ from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.claims import Claims
+from comity.node.txn.commit.late_steps import LateSteps
 from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
@@ -102,6 +103,7 @@ class TxnCoordinator(Stage):
     def __post_init__(self) -> None:
         self.core = CommitProtocol(self.context.node, self.context.incarnation)
         self._wait_queue = TxnWaitQueue(self._lock_tables)
+        self.late_steps = LateSteps(self.context, self.retries)
         self.context.timers.register_computed(TimerId.TRANSACTIONS, self.on_timer, self._deadline_ns)
 
     def _lock_tables(self) -> list[TxnTable]:
@@ -246,9 +248,11 @@ class TxnCoordinator(Stage):
     def _commit_in_one_phase(self, batch: TxnBatch, group: GroupHandle) -> None:
         """Commit a batch whose only group is in an external backend. That group's vote is the outcome."""
         protocol = batch.plans[0].txn.request.connection.protocol
-        connection = new_session(self.context, protocol)
+        connection, txns = new_session(self.context, protocol), batch.unanswered
+        self.late_steps.begin(txns, may_commit=True)
 
         def on_vote(replies: list[bytes]) -> None:
+            self.late_steps.end(txns)
             vote = replies[0]
             self._wait_queue.release(batch.locked_keys[group.number])
             self._schedule()
@@ -587,6 +591,7 @@ class TxnCoordinator(Stage):
             self.core.deadline_ns,
             self.claims.deadline_ns,
             self.missed.deadline_ns,
+            self.late_steps.deadline_ns,
         )
 
     def on_timer(self) -> None:
@@ -596,6 +601,8 @@ class TxnCoordinator(Stage):
         for number in undecided:
             self.recover(number)
         self.missed.update()
+        if now_ns >= self.late_steps.deadline_ns:
+            self.late_steps.time_out()
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
             self._ask_for_missed_outcomes()
