@@ -220,7 +220,7 @@ def test_extension_lasts_until_the_large_write_times_out(cluster):
     host, connection = cluster.hosts[follower], cluster.connect(follower)
     cluster.cut = {(follower, node) for node in cluster.hosts}
     cluster.send(follower, connection, ("SET", "k", bytes(5 * MEBIBYTE)))  # Its estimate is 1.3 s.
-    cluster.run(6000)
+    cluster.run(cluster.bounds.request_deadline_ns // 1_000_000 + 1000)
     assert host.context.timeout_extension.ns
     assert not cluster.received(follower, connection)
     cluster.run(2000)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import SHORT_WAIT_NS
-from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM
+from comity.node.runtime.errors import NO_QUORUM
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.retries import Retries
 from comity.node.txn.transaction import Transaction
@@ -24,8 +24,8 @@ class LateSteps:
 
     context: NodeContext
     retries: Retries
-    _errors: dict[Transaction, bytes] = field(default_factory=dict)
-    """What each of them gets at its deadline."""
+    _steps: dict[Transaction, bool] = field(default_factory=dict)
+    """For each of them, whether its step may commit it."""
 
     def begin(self, txns: Iterable[Transaction], may_commit: bool) -> None:
         """Start a step. Whoever handles its result must call `end`, and skip the answered transactions."""
@@ -33,27 +33,29 @@ class LateSteps:
             if self.context.now_ns - txn.request.arrived_ns >= SHORT_WAIT_NS and not (
                 may_commit and txn.request.awaits_outcome(self.context)
             ):
-                self._errors[txn] = INDETERMINATE if may_commit else NO_QUORUM
+                self._steps[txn] = may_commit
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
 
     def end(self, txns: Iterable[Transaction]) -> None:
         """End a step."""
-        for txn in txns if self._errors else ():
-            if self._errors.pop(txn, None):
+        for txn in txns if self._steps else ():
+            if self._steps.pop(txn, None) is not None:
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
 
     @property
     def deadline_ns(self) -> int:
         """When `time_out` is due."""
-        if not self._errors:
+        if not self._steps:
             return NEVER
-        oldest_ns = min([txn.request.arrived_ns for txn in self._errors])
+        oldest_ns = min([txn.request.arrived_ns for txn in self._steps])
         return self.context.deadlines.started_ns(oldest_ns) + self.context.request_timeout_ns
 
     def time_out(self) -> None:
         """Answer the transactions whose deadline has passed."""
         late_ns = self.context.deadlines.late_ns()
-        for txn in [txn for txn in self._errors if txn.request.arrived_ns <= late_ns]:
-            error = self._errors.pop(txn, None)
-            if error and not txn.request.done:
-                self.retries.order.send(txn, error)
+        for txn in [txn for txn in self._steps if txn.request.arrived_ns <= late_ns]:
+            may_commit = self._steps.pop(txn, None)  # None if an earlier answer has ended the step.
+            if may_commit:
+                self.retries.time_out(txn, is_prepared=True)
+            elif may_commit is not None and not txn.request.done:
+                self.retries.fail(txn, NO_QUORUM)
