@@ -16,6 +16,10 @@ from comity.node.runtime.timers import TimerId
 from comity.node.txn.retries import Retries
 from comity.node.txn.transaction import Transaction
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
+
+COMMIT_GRACE_NS = 200 * MILLISECOND_NS
+"""A commit may outlast its transaction's deadline by this much. Its group may know that it had no effect."""
 
 
 @dataclass(eq=False)
@@ -29,8 +33,9 @@ class LateSteps:
 
     def begin(self, txns: Iterable[Transaction], may_commit: bool) -> None:
         """Start a step. Whoever handles its result must call `end`, and skip the answered transactions."""
+        grace_ns = COMMIT_GRACE_NS if may_commit else SHORT_WAIT_NS
         for txn in txns:
-            if self.context.now_ns - txn.request.arrived_ns >= SHORT_WAIT_NS and not (
+            if self.context.now_ns - txn.request.arrived_ns >= grace_ns and not (
                 may_commit and txn.request.awaits_outcome(self.context)
             ):
                 self._steps[txn] = may_commit
