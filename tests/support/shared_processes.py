@@ -31,6 +31,8 @@ class Process(Cluster):
 
     def __init__(self, world, name):
         self.world, self.name, self.fault, self.closed = world, name, lambda: "", set()
+        self.own_engine = None
+        """Takes the place of the world's engine."""
         super().__init__(1)
         self.host = self.hosts[1]
         self.exchange = self.host.pubsub.shared.exchange
@@ -46,7 +48,7 @@ class Process(Cluster):
         world, fault = self.world, self.fault()
         world.calls[fault] += 1
         if fault in ("", "slow", "unanswered"):
-            then, result = execute_call(world.engine, call)
+            then, result = execute_call(self.own_engine or world.engine, call)
         if fault == "":
             then(result)
         elif fault == "slow":

@@ -48,6 +48,7 @@ ERROR_TEXTS = (
     "ERR ACL failure in script: …",
     "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
+    "ERR BCAST is not supported in keyspace '…': it is leaderless, so no node sees all of its changes; track its keys without BCAST, or use raft",
     "ERR BITFIELD_RO only supports the GET subcommand",
     "ERR BITOP NOT must be called with a single source key.",
     "ERR BITOP … must be called with at least two source keys.",

@@ -73,6 +73,7 @@ class CachingCommands(Commands):
         if before is not None and before.mode and tracking.mode not in ("", before.mode):
             raise CommandError(MODE_SWITCH_ERROR % b"OPTIN/OPTOUT")
         if b"BCAST" in modes:
+            self._check_visible(connection, tracking.prefixes)
             tracking.prefixes = _merge_prefixes(
                 before.prefixes if before is not None else (), tracking.prefixes
             )
@@ -82,6 +83,16 @@ class CachingCommands(Commands):
         if tracking.prefixes:
             self.on_broadcast(connection)
         return resp.OK
+
+    def _check_visible(self, connection: Connection, prefixes: tuple[bytes, ...]) -> None:
+        """Raise `CommandError` for a prefix whose keys are all in a leaderless keyspace."""
+        for prefix in prefixes:
+            groups = self.router.tables[connection.database].groups_of_prefix(prefix)
+            if len({each.keyspace_name for each in groups}) == 1 and groups[0].keys_take_turns:
+                raise CommandError(
+                    f"ERR BCAST is not supported in keyspace '{groups[0].keyspace_name}': it is leaderless, "
+                    "so no node sees all of its changes; track its keys without BCAST, or use raft".encode()
+                )
 
     def _parse_options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:
         """Parse the options of CLIENT TRACKING into tracking settings and the set of mode flags."""

@@ -13,6 +13,7 @@ from heapq import heappop, heappush
 from itertools import count
 
 from comity.formats.versions import WITH_RELAYED_EVENTS
+from comity.node.commands.broadcast_coverage import BroadcastCoverage
 from comity.node.commands.keyspace_events import KeyspaceEvents
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
@@ -41,6 +42,8 @@ class _Stream:
     """Whether the catalogue has shown that the group is remote. Until then its messages wait."""
     has_ended: bool = False
     """Whether the last change of a group that has handed over its keys was passed on."""
+    follows_gap: bool = True
+    """Whether BCAST clients may have missed changes before the first message, if any start is accepted."""
     database: int = 0
     term: int = 0
     silent_ns: int = 0
@@ -68,6 +71,7 @@ class EventRelay:
 
     def __post_init__(self) -> None:
         self._arrivals = count()
+        self._coverage = BroadcastCoverage(self.context, self.router, self.tracking)
         self._timer = self.context.timers.register(TimerId.EVENT_RELAY, self._refresh)
         self.router.replica_watchers.append(self._on_routes_changed)
 
@@ -78,11 +82,13 @@ class EventRelay:
             self._timer.advance(self.context.now_ns + REFRESH_NS)
         if wanted == self._wanted or self.context.format < WITH_RELAYED_EVENTS:
             return
-        if any(wanted) != any(self._wanted):
+        if starts_over := any(wanted) != any(self._wanted):
             self._epoch, self._streams = self._sequence + 1, {}
             self._started_groups = set(self.router.owning_groups)
         self._wanted = wanted
         self._follow_routes()
+        for stream in self._streams.values() if starts_over else ():
+            stream.follows_gap = False  # The first client waits for the peers' confirmation.
         self._announce()
 
     def _on_routes_changed(self) -> None:
@@ -128,7 +134,12 @@ class EventRelay:
     def on_events(self, peer: int, group: int, body: bytes | memoryview) -> None:
         """Handle the `EntryEvents` of a replica."""
         message = messages.decode(EntryEvents, body)
-        if message.interest != (self.context.incarnation, self._epoch) or self._is_held(group):
+        if message.interest != (self.context.incarnation, self._epoch):
+            return
+        if self.router.serving_handle(group).is_external:
+            self._coverage.on_report(peer, group, message)
+            return
+        if self._is_held(group):
             return
         stream, size = self._stream(group), len(body) + MESSAGE_OVERHEAD_BYTES
         heappush(stream.pending, (message.after, next(self._arrivals), size, message))
@@ -143,6 +154,8 @@ class EventRelay:
             after, _, size, message = stream.pending[0]
             if stream.position is None:
                 stream.position = after
+                if stream.follows_gap:
+                    self.tracking.flush_groups({group})
             if after > stream.position:
                 return
             heappop(stream.pending)
@@ -169,10 +182,12 @@ class EventRelay:
         """Repeat the interest, and give up on the streams that have not advanced for the request timeout."""
         self._timer.set(NEVER)
         self.update()
+        if self.tracking.by_prefix:
+            self._coverage.check()
         if not any(self._wanted):
             return
         for group, stream in list(self._streams.items()):
-            stream.silent_ns += REFRESH_NS
+            stream.silent_ns, stream.follows_gap = stream.silent_ns + REFRESH_NS, True
             if stream.silent_ns > self.context.request_timeout_ns + REFRESH_NS:
                 del self._streams[group]
                 if stream.is_routed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase
+from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -29,6 +29,8 @@ class _Receiver:
     expires_ns: int
     positions: dict[LogReplicaBase, int]
     """For each replica whose changes the peer gets, the last log index that was sent to it."""
+    report_counts: dict[Replica, int]
+    """For each replica of an external backend whose changes the peer gets, the messages sent to it."""
 
 
 @dataclass(eq=False)
@@ -49,18 +51,22 @@ class EventSource:
     def on_interest(self, peer: int, number: int, interest: EventInterest) -> None:
         """Adopt a peer's interest, and tell it how far each replica has come."""
         positions: dict[LogReplicaBase, int] = {}
+        counts: dict[Replica, int] = {}
         if (receiver := self._receivers.get(peer)) is not None:
             before = receiver.interest
             if (interest.incarnation, interest.sequence) <= (before.incarnation, before.sequence):
                 return
             if (interest.incarnation, interest.epoch) == (before.incarnation, before.epoch):
-                positions = receiver.positions
-        receiver = self._receivers[peer] = _Receiver(interest, self.context.now_ns + EXPIRY_NS, positions)
+                positions, counts = receiver.positions, receiver.report_counts
+        expires_ns = self.context.now_ns + EXPIRY_NS
+        receiver = self._receivers[peer] = _Receiver(interest, expires_ns, positions, counts)
         self._timer.advance(receiver.expires_ns)
         self._configure()
         for replica in receiver.positions:
             if replica.leader and replica.machine.changes is not UNWATCHED:
                 self._send(peer, replica, [], [])
+        for external in receiver.report_counts:
+            self._report(peer, external, [])
 
     def _on_routes_changed(self) -> None:
         """End the streams of groups that are about to be removed, whose gaps no later message would show."""
@@ -90,7 +96,28 @@ class EventSource:
                 if log.number not in held and not isinstance(log, ByzantineReplicaBase)
             }
             is_needed |= bool(receiver.positions) and (notifies or interest.wants_keys)
+            receiver.report_counts = {
+                each: receiver.report_counts.get(each, 0)
+                for each in (self.router.replicas.values() if interest.wants_keys else ())
+                if each.is_external
+            }
         self.context.changes.listen(self._on_change, wanted=is_needed)
+        has_reports = any(each.report_counts for each in self._receivers.values())
+        self.router.listen_to_backends(self._on_backend_change, wanted=has_reports)
+
+    def _on_backend_change(self, group: int, keys: list[bytes] | None) -> None:
+        replica = self.router.replicas.get(group)
+        for peer, receiver in self._receivers.items():
+            if replica is not None and replica in receiver.report_counts:
+                self._report(peer, replica, keys)
+
+    def _report(self, peer: int, replica: Replica, keys: list[bytes] | None) -> None:
+        """Send changes to an external backend. It has no log, so the messages themselves are numbered."""
+        receiver, database = self._receivers[peer], self.router.database_of(replica.number)
+        interest, count = receiver.interest, receiver.report_counts[replica]
+        receiver.report_counts[replica] = count + 1
+        message = EntryEvents((interest.incarnation, interest.epoch), count, count + 1, 0, database, [], keys)
+        self.context.send(peer, replica.number, KIND_ENTRY_EVENTS, messages.encode(message))
 
     def _on_change(self) -> None:
         changes = self.context.changes

@@ -165,6 +165,7 @@ class PubSub(Commands):
             self.config,
             self.clients,
             self.router,
+            self.tracking,
             self.remote,
             self._by_kind,
             lambda message: self.deliver(message.channel, message.text, sharded=message.sharded),
@@ -174,7 +175,9 @@ class PubSub(Commands):
     def on_broadcast_tracking(self, connection: Connection) -> None:
         """Ask the peers for changed keys, and confirm CLIENT TRACKING like a subscription, once they know."""
         self.relay.update()
-        if self.router.proxies:
+        if self.shared is not None:
+            self.shared.broadcasts.on_broadcast_tracking()
+        elif self.router.proxies:
             self.feed.announce(connection, [(CHANNEL, INVALIDATIONS)])
 
     def submit(self, request: ClientRequest) -> None:

@@ -17,7 +17,9 @@ from comity.keyspaces import catalogue
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.commands.remote_subscribers import EXPIRY_NS, KINDS, RemoteSubscribers, SubscriberCounts
+from comity.node.commands.shared_tracking import Changes, Prefixes, SharedTracking
 from comity.node.commands.subscription_feed import Subscription
+from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.processes.exchange import POLL_INTERVAL_NS, SEND_INTERVAL_NS, Exchange
 from comity.node.groups.processes.outbox import Message, Outbox
@@ -51,6 +53,9 @@ class Batch(msgspec.Struct, omit_defaults=True):
     released: list[Key] = []
     # The keys that may have changed, and whether each may exist.
     written: list[tuple[Key, bool]] = []
+    # For CLIENT TRACKING BCAST: the sender's prefixes if they are new, and its changes under them.
+    prefixes: Prefixes | None = None
+    changes: Changes = []
 
 
 class _Interests(NamedTuple):
@@ -68,6 +73,7 @@ class SharedMessages:
     config: HostConfig
     clients: ClientManager
     router: KeyRouter
+    tracking: TrackingTable
     remote: RemoteSubscribers
     subscribers: Mapping[str, Mapping[bytes, Collection[int]]]
     """This process's subscribers, by kind and name."""
@@ -91,6 +97,7 @@ class SharedMessages:
         keys = catalogue.find(first, catalogue.DEFAULT)
         process = Process(config.host_name, config.members[0].redis, config.version)
         self.exchange = Exchange(self.context, keys, process, self)
+        self.broadcasts = SharedTracking(self.exchange, self.tracking)
         self.router.backend_key_listeners.append(self._on_keys_used)
 
     # -- local events
@@ -148,6 +155,8 @@ class SharedMessages:
             self._announced = {}
         batch.counts = [(kind, name, len(subscribers[kind].get(name, ()))) for kind, name in self._changed]
         self._add_awaited_keys(batch)
+        batch.prefixes = self.broadcasts.take_prefixes(with_state=replaces)
+        batch.changes = self.broadcasts.take_changes()
         self._changed, self._written, outbox.has_dropped = {}, {}, False
         self._last_batch_matters = batch.follows_gap or bool(batch.messages)
         return b"" if batch == Batch() else msgspec.msgpack.encode(batch)
@@ -182,8 +191,10 @@ class SharedMessages:
 
     @property
     def is_listening(self) -> bool:
-        """Whether this process has subscribers, or has had blocked clients of late."""
-        return any(self.subscribers.values()) or any(self._announced.values())
+        """Whether this process has subscribers or BCAST clients, or has had blocked clients of late."""
+        return (
+            any(self.subscribers.values()) or any(self._announced.values()) or bool(self.tracking.by_prefix)
+        )
 
     def on_batch(self, sender: bytes, batch: bytes) -> None:
         """Deliver another process's messages, wake clients, and record its interests."""
@@ -196,6 +207,7 @@ class SharedMessages:
             self.on_gap("another process could not store them in time, or the backend has lost them")
         for message in news.messages:
             self.deliver(message)
+        self.broadcasts.on_batch(sender, news.prefixes, news.changes)
         groups = self._groups() if news.written else {}
         for (space, key), exists in news.written:
             if (group := groups.get(space)) is not None:
@@ -213,6 +225,7 @@ class SharedMessages:
 
     def on_gap(self, reason: str) -> None:
         """Disconnect the subscribers, which is how a Redis client learns that it has missed messages."""
+        self.broadcasts.flush()
         if any(self.subscribers.values()):
             self.context.log_event("messages missed", reason=reason)
             self.disconnect_subscribers()
@@ -220,6 +233,7 @@ class SharedMessages:
     def on_round_ended(self) -> None:
         """Count the subscribers of the processes that are alive, and let publishers continue."""
         exchange, others = self.exchange, self.exchange.others
+        self.broadcasts.on_round_ended()
         self._interests = {name: each for name, each in self._interests.items() if name in others}
         alive = [name for name in self._interests if exchange.silent_ns(others[name]) < EXPIRY_NS]
         self.remote.set_processes([self._interests[name].counts for name in alive])

@@ -3,13 +3,14 @@
 A caching client must not miss a change, so it is notified after each log entry is applied here, before any
 reply from a newer state. If changes may have been missed (a snapshot was installed, the leader was lost, a
 replica does not keep up, or keyspaces moved), its whole cache is invalidated. Keys in groups whose changes
-this node cannot observe are invalidated as soon as they are read.
+this node cannot observe are invalidated as soon as they are read. A BCAST client may read them on other
+connections, so its cache is flushed every second instead; see `commands.broadcast_coverage`.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 
 from comity.formats import resp
@@ -68,6 +69,7 @@ class TrackingTable:
         self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
         self.context.interruptions.listen(self)
+        self.router.listen_to_backends(self.on_backend_change, wanted=bool(self.by_prefix))
 
     def disable(self, connection: Connection) -> None:
         """Turn tracking off for a connection."""
@@ -78,9 +80,14 @@ class TrackingTable:
             if not self.by_prefix[prefix]:
                 del self.by_prefix[prefix]
         connection.subscriber.tracking = None
+        self.router.listen_to_backends(self.on_backend_change, wanted=bool(self.by_prefix))
         if not self.tracking_connections:
             self._invalidate_all()
             self.context.changes.listen(self._on_change, wanted=False)
+
+    def prefixes(self) -> tuple[bytes, ...]:
+        """Return the BCAST prefixes of all clients, in order."""
+        return tuple(sorted({prefix for each in self._active_trackings() for prefix in each.prefixes}))
 
     # -- recording reads
 
@@ -169,9 +176,27 @@ class TrackingTable:
         """Tell the BCAST clients of changes in a group without a local replica. None stands for all keys."""
         if keys is not None:
             self._broadcast(database, keys, (), ())
-            return
+        else:
+            self.flush_prefixes(lambda _: True)
+
+    def on_backend_change(self, group: int, keys: list[bytes] | None) -> None:
+        """Tell the BCAST clients of changes to a group in an external backend. None stands for all keys."""
+        if keys is not None:
+            self.on_remote_change(self.router.database_of(group), keys)
+        else:
+            self.flush_groups({group})
+
+    def flush_groups(self, groups: Set[int]) -> None:
+        """Flush the caches of the BCAST clients with a prefix that can match a key of one of these groups."""
+        tables = [self.router.tables[each] for each in sorted(set(map(self.router.database_of, groups)))]
+        self.flush_prefixes(
+            lambda prefix: any(each.number in groups for at in tables for each in at.groups_of_prefix(prefix))
+        )
+
+    def flush_prefixes(self, is_affected: Callable[[bytes], bool]) -> None:
+        """Flush the caches of the BCAST clients that have an affected prefix."""
         for tracking in self._active_trackings():
-            if tracking.prefixes:
+            if any(map(is_affected, tracking.prefixes)):
                 self._invalidate(tracking, None)
 
     def _broadcast(
@@ -237,7 +262,7 @@ class TrackingTable:
         names = resp.null(target.protocol) if keys is None else resp.array([resp.bulk(key) for key in keys])
         if target.protocol == 3:
             self.clients.push(target, resp.push([resp.bulk(b"invalidate"), names]))
-        elif target.subscriber.subscriptions and target is not connection:
+        elif target.subscriber.subscriptions and tracking.redirect:
             self.clients.push(target, resp.array([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
 
 

@@ -287,6 +287,11 @@ class GroupHandle:
         """Whether this node observes every change to the group's keys, which client-side caching requires."""
         return False
 
+    @property
+    def serving_nodes(self) -> Sequence[int]:
+        """For a group in an external backend, the nodes that call the backend."""
+        return ()
+
     # -- sessions
 
     def advance_session(self, session: Session) -> None:

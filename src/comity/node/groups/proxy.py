@@ -121,6 +121,10 @@ class GroupProxy(RemoteGroup):
         self._troubles: dict[int, tuple[int, messages.BackendTrouble]] = {}
         """For each replica whose external backend fails, the time of its last notice, and that notice."""
 
+    @property
+    def serving_nodes(self) -> Sequence[int]:
+        return self.replica_nodes
+
     def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
         self.replica_nodes = view.nodes

@@ -23,7 +23,10 @@ class EventInterest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EntryEvents(msgspec.Struct, frozen=True, array_like=True):
-    """The changes of the log entry `index`. The entries between `after` and that one had none to report."""
+    """The changes of the log entry `index`. The entries between `after` and that one had none to report.
+
+    For a group in an external backend, `index` counts the sender's messages.
+    """
 
     interest: tuple[int, int]
     """The receiver's incarnation and `EventInterest.epoch`."""

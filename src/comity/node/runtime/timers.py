@@ -27,6 +27,7 @@ class TimerId(IntEnum):
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()
     PROCESS_EXCHANGE = auto()
+    SHARED_TRACKING = auto()
     EVENT_RELAY = auto()
     EVENT_SOURCE = auto()
     CLIENT_QUERIES = auto()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -71,7 +71,13 @@ ENTRY_FRAMING_BYTES = 4
 class BackendExecutor:
     """The `Executor` of one group. It remembers what helps to plan reads, or to do without them."""
 
-    def __init__(self, context: NodeContext, limits: StoreLimits, earlier_clients: EarlierClients) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        limits: StoreLimits,
+        earlier_clients: EarlierClients,
+        on_expiring_key: Callable[[bytes, int], None],
+    ) -> None:
         self.context, self.limits, self.encodings = context, limits.replicated, limits.encodings
         self._earlier_clients = earlier_clients
         self.cache = RowCache()
@@ -82,6 +88,8 @@ class BackendExecutor:
         """How much of each divided collection a command has used, on average over the key's last batch."""
         self.keys_with_ttl: list[bytes] = []
         """The keys just read from the backend that have a TTL. The node drains this list."""
+        self._on_expiring_key = on_expiring_key
+        """Called with each such key and its first expiry time."""
         self._recent_nodes: OrderedDict[bytes, list[int]] = OrderedDict()
         """The B-tree nodes that each divided key has used last, such as those at the ends of a queue."""
 
@@ -213,8 +221,9 @@ class BackendExecutor:
             used.setdefault(number >> ROW_BITS, []).append(number)
         for key in sorted(keys):
             row = draft.snapshot.rows.get(place_of(key))
-            if row is not None and row.value and first_deadline(row.value):
+            if row is not None and row.value and (expiry_ms := first_deadline(row.value)):
                 self.keys_with_ttl.append(key)
+                self._on_expiring_key(key, expiry_ms)
             value = (draft.dirty.get(key) or draft.hot.get(key) or (None,))[0]
             size = _stored_bytes(value) if isinstance(value, Value) else len(value or b"")
             _put_recent(self.large_value_sizes, key, size if size > LARGE_VALUE_BYTES else None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
 from typing import TypeVar
@@ -19,6 +19,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
+from comity.node.groups.external.change_reports import ChangeReports
 from comity.node.groups.external.describer import Describer
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
@@ -85,7 +86,9 @@ class ExternalGroup(KeyedReplica):
         peers: Peers,
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
-        self.executor = BackendExecutor(context, limits, EarlierClients(router, self.keyspace_name))
+        self.reports = ChangeReports(context, router, number)
+        earlier_clients = EarlierClients(router, self.keyspace_name)
+        self.executor = BackendExecutor(context, limits, earlier_clients, self.reports.expect_expiry)
         self.claim = Claim.parse(space)
         self.describer = Describer(context, core.options.url, self.claim, cluster)
         receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
@@ -225,6 +228,7 @@ class ExternalGroup(KeyedReplica):
         if rows := self.core.written_rows:
             self.core.written_rows, places = [], [row.place for row in rows]
             self.awaited.on_local_writes(rows)
+            self.reports.on_local_writes(rows)
             self.watcher.on_local_writes([each[PLACE_BYTES:] for each in places if each.startswith(VALUES)])
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
@@ -280,6 +284,10 @@ class ExternalGroup(KeyedReplica):
         """Whether the backend's change feed is working."""
         return self.watcher.reliable
 
+    @property
+    def serving_nodes(self) -> Sequence[int]:
+        return self.core.current.nodes
+
     # -- timers
 
     def send_pending(self, now_ns: int) -> None:
@@ -290,6 +298,7 @@ class ExternalGroup(KeyedReplica):
             sweeper.tick()
         self.watcher.tick()
         self.awaited.tick()
+        self.reports.tick()
         self.health_check.tick()
 
     def on_timer(self, now_ns: int) -> None:
@@ -310,5 +319,6 @@ class ExternalGroup(KeyedReplica):
         super().on_timer(now_ns)
 
     def deadline_ns(self) -> int:
-        due_ns = min(self.health_check.deadline_ns, *[each.deadline_ns for each in self.sweepers])
+        sweeps_ns = [each.deadline_ns for each in self.sweepers]
+        due_ns = min(self.health_check.deadline_ns, self.reports.deadline_ns, *sweeps_ns)
         return min(super().deadline_ns(), due_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)
