@@ -11,6 +11,7 @@ import random
 import pytest
 from tests.support import memory_cluster
 from tests.support.memory_cluster import Cluster
+from tests.support.sampling import nightly_seeds
 
 from comity.node import KeyspaceConfig, NodeLimits
 
@@ -126,7 +127,7 @@ class Churn:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(6), *nightly_seeds(6, 12)])
 def test_nodes_converge_and_all_clients_get_replies_under_churn(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
