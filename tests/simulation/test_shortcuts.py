@@ -53,6 +53,8 @@ from comity.store.state.write_back_cache import WriteBackCache
 SEEDS, MIN_REACHING_SEEDS = 30, 2
 DEFAULT = Plan(generated="also", crowd="also", load="also")
 PARTS = {"first": DEFAULT.case, "crowd": DEFAULT.crowd_case}
+LATE_CROWD_SEEDS = (15, 22)
+"""These reach shortcuts that few seeds do, so the search ends sooner if it starts with them."""
 
 
 def always(*_):
@@ -215,15 +217,19 @@ def accounted(monkeypatch):
     return counts
 
 
-@pytest.mark.parametrize("part", PARTS)
-def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, accounted, part):
+@pytest.mark.parametrize(
+    ("part", "preferred"),
+    [("first", ()), ("crowd", LATE_CROWD_SEEDS), pytest.param("crowd", (), marks=pytest.mark.nightly)],
+    ids=["first", "crowd", "crowd-in-order"],
+)
+def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, accounted, part, preferred):
     missing, reached = Counter(), set()
     for name, shortcut in SHORTCUTS.items():
         if shortcut.part == part:
             missing[name] = MIN_REACHING_SEEDS
             monkeypatch.setattr(shortcut.owner, shortcut.method, noting(name, shortcut, reached))
     assert missing
-    for case in map(PARTS[part], range(SEEDS)):
+    for case in map(PARTS[part], sorted(range(SEEDS), key=lambda seed: seed not in preferred)):
         if missing and (part != "first" or case.settings.fast_path):
             result = run_case(case)
             assert (result.violation, result.unknown_keys) == (None, 0), f"seed {case.seed}"
