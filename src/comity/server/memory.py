@@ -30,7 +30,11 @@ MAX_POSTPONEMENT_S = 60.0
 URGENCY = 20
 """The factor by which passes are more frequent while memory is short."""
 RECLAIM_GROWTH = 1.05
-"""The factor by which memory use must have grown for a pass to do anything."""
+"""The factor by which memory use must have grown for a trim, or for a collection while memory is short."""
+UNEXPLAINED_GROWTH = 1.5
+"""The factor by which it must otherwise have grown for a collection, apart from caches and buffers."""
+CACHED_BYTES_PER_BLOCK = 48
+"""A key cache takes at most one of Python's memory blocks for this many bytes of its size."""
 BLOCKS_PER_ELEMENT = 24
 """A full collection takes as long for this many memory blocks as a command takes for one element."""
 MIN_ARENAS, MAX_ARENAS, BUDGET_BYTES_PER_ARENA = 2, 8, 512 << 20
@@ -136,6 +140,11 @@ class CacheGovernor:
         self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
 
     @property
+    def is_reduced(self) -> bool:
+        """Whether the caches have had to shrink."""
+        return self._steps < GOVERNOR_STEPS
+
+    @property
     def is_tight(self) -> bool:
         """Whether the process is above `HIGH_WATER`."""
         return not has_room(self._budget_bytes)
@@ -146,21 +155,33 @@ class MemoryReclaimer:
 
     Python starts a full collection by counting objects, which in a steady state almost never happens. Old
     objects with reference cycles, such as a dropped replica with its log and cache, would then stay. And
-    each of malloc's per-thread arenas keeps the most memory that it has ever needed. A process whose memory
-    does not grow is never paused.
+    each of malloc's per-thread arenas keeps the most memory that it has ever needed.
 
-    A full collection cannot be interrupted, and its length grows with the caches. So it is first reported to
+    A full collection cannot be interrupted, and its length grows with the caches. So it needs a reason:
+    something was dropped, memory is short, or the process has grown by more than `cached_bytes` (the key
+    caches) and `buffer_bytes` (the most that other caches and buffers take) explain. It is first reported to
     `announce`, like a command on that many elements; see `TimeoutExtension.on_progress`.
     """
 
-    def __init__(self, now_s: float, announce: Callable[[int], object] = lambda _: None) -> None:
-        self._announce = announce
+    def __init__(
+        self,
+        now_s: float,
+        announce: Callable[[int], object] = lambda _: None,
+        cached_bytes: Callable[[], int] = lambda: 0,
+        buffer_bytes: int = 0,
+    ) -> None:
+        self._announce, self._cached_bytes, self._buffer_bytes = announce, cached_bytes, buffer_bytes
+        self._has_garbage = False
         self._urgent_due_s = self._checked_s = now_s
         self._due_s = now_s + RECLAIM_INTERVAL_S
         self._allocated = _allocated()
         """The result of `_allocated` after the last collection."""
         self._resident_bytes = resident_bytes()
         """The size of the process after the heap was last trimmed."""
+
+    def on_dropped(self) -> None:
+        """Make the next pass free a large object with reference cycles."""
+        self._has_garbage = True
 
     def poll(self, now_s: float, is_urgent: bool = False, has_large_requests: bool = False) -> None:
         """If a pass is due at this monotonic time, collect garbage and trim the heap as far as needed."""
@@ -169,18 +190,23 @@ class MemoryReclaimer:
         began_s = time.thread_time()
         if not has_large_requests or now_s - self._checked_s >= MAX_POSTPONEMENT_S:
             self._checked_s = now_s
-            self._collect_if_grown()
+            if self._has_garbage or self._has_grown(is_urgent):
+                self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
+                gc.collect()
+                self._allocated, self._has_garbage = _allocated(), False
         if is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes:
             trim_heap()
             self._resident_bytes = resident_bytes()
         self._due_s = now_s + max(RECLAIM_INTERVAL_S, (time.thread_time() - began_s) / RECLAIM_TIME_SHARE)
         self._urgent_due_s = now_s + (self._due_s - now_s) / URGENCY
 
-    def _collect_if_grown(self) -> None:
-        if any(now > RECLAIM_GROWTH * then for now, then in zip(_allocated(), self._allocated, strict=True)):
-            self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
-            gc.collect()
-            self._allocated = _allocated()
+    def _has_grown(self, is_urgent: bool) -> bool:
+        blocks, heap = _allocated()
+        if not is_urgent:
+            blocks -= (cached_bytes := self._cached_bytes()) // CACHED_BYTES_PER_BLOCK
+            heap -= cached_bytes + self._buffer_bytes
+        factor = RECLAIM_GROWTH if is_urgent else UNEXPLAINED_GROWTH
+        return blocks > factor * self._allocated[0] or heap > factor * self._allocated[1]
 
 
 def _allocated() -> tuple[int, int]:

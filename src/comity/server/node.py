@@ -41,14 +41,12 @@ from comity.server.headroom import Headroom
 from comity.server.joining import choose_cluster_key, remember_choice
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
 from comity.server.memory import (
-    RECLAIM_INTERVAL_S,
-    CacheGovernor,
-    MemoryReclaimer,
     has_room,
     tune_allocator,
     tune_gc,
 )
 from comity.server.memory_budget import BLOCK_CACHE_BYTES
+from comity.server.memory_task import manage_memory
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
@@ -565,7 +563,7 @@ def serve(
             if parent_fd is not None:
                 loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
             watcher = loop.create_task(_announce_ready(node, ready))
-            reclaiming = driver.supervise("memory", _reclaim_memory(driver, settings.budget.total_bytes))
+            reclaiming = driver.supervise("memory", manage_memory(driver, settings))
             await node.wait_until_ended()
             watcher.cancel()
             reclaiming.cancel()
@@ -623,24 +621,3 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     if not node.driver.ended.is_set():
         ready(node)
         trim_heap()  # Recovery has read the whole WAL into memory.
-
-
-async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
-    """Free unused memory from time to time, until the task is cancelled."""
-    loop = asyncio.get_running_loop()
-    clock = loop.time
-    extension = driver.host.context.timeout_extension
-    reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
-    caches = CacheGovernor(budget_bytes, driver.host.cache_pool)
-
-    def make_room(arguments: int, size: int) -> None:
-        if caches.make_room(arguments, size):
-            driver.deliver(driver.host.jobs.sync_soon)  # This frees the memtable and applied log entries.
-
-    # Not in the middle of a turn.
-    extension.request_listeners.append(lambda count, size: loop.call_soon(make_room, count, size))
-    extension.long_turn_listeners.append(caches.on_long_turn)
-    driver.host.context.memory.free_listeners.append(caches.on_freed)
-    while True:
-        await asyncio.sleep(min(caches.poll(), RECLAIM_INTERVAL_S / 4))
-        reclaimer.poll(clock(), caches.is_tight, driver.host.context.memory.has_large_requests)

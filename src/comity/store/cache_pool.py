@@ -44,6 +44,8 @@ class CachePool:
         self._room_bytes = 0
         """The bytes that may be added before the caches are measured again."""
         self._rotations = 0
+        self.on_evicted: Callable[[Iterable[object]], None] = lambda _: None
+        """Gets the values that a cache is about to evict. A driver may keep them, to free them in steps."""
 
     @property
     def used_bytes(self) -> int:

@@ -30,12 +30,37 @@ def test_reclaimer_acts_once_on_each_kind_of_growth(
     monkeypatch.setattr(memory, "_allocated", lambda: (sizes["blocks"], sizes["heap"]))
     monkeypatch.setattr(memory, "resident_bytes", lambda: sizes["resident"])
     reclaimer = MemoryReclaimer(0.0)
-    sizes[grown] = 1100
+    sizes[grown] = 1600
     reclaimer.poll(RECLAIM_INTERVAL_S - 1)
     assert (collect.call_count, trim.call_count) == (0, 0)
     for now_s in (RECLAIM_INTERVAL_S, 1e6):
         reclaimer.poll(now_s)
         assert (collect.call_count, trim.call_count) == (collections, trims)
+
+
+@pytest.mark.parametrize(
+    ("grown", "reason", "collections"),
+    [
+        ((1400, 1400), "", 0),
+        ((2400, 80_000), "", 0),  # The key cache and the buffers have filled.
+        ((2600, 1000), "", 1),
+        ((1000, 100_000), "", 1),
+        ((1000, 1000), "dropped", 1),
+        ((1000, 1000), "short", 0),
+        ((1100, 1000), "short", 1),
+    ],
+)
+def test_full_collection_needs_a_reason(monkeypatch, grown, reason, collections):
+    monkeypatch.setattr(gc, "collect", collect := Mock())
+    monkeypatch.setattr(memory, "trim_heap", Mock())
+    monkeypatch.setattr(memory, "_allocated", lambda: (1000, 1000))
+    reclaimer = MemoryReclaimer(0.0, Mock(), lambda: 1000 * memory.CACHED_BYTES_PER_BLOCK, 40_000)
+    monkeypatch.setattr(memory, "_allocated", lambda: grown)
+    if reason == "dropped":
+        reclaimer.on_dropped()
+    for now_s in (RECLAIM_INTERVAL_S, 1e6):
+        reclaimer.poll(now_s, is_urgent=reason == "short")
+        assert collect.call_count == collections
 
 
 def test_full_collection_is_announced_first(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,6 +80,8 @@ class ReplicaFactory:
 
     def __post_init__(self) -> None:
         self.relay_queues = RelayQueues(self.context)
+        self.erasure_listeners: list[Callable[[], None]] = []
+        """Called once a dropped replica is garbage. It has reference cycles, so it needs a collection."""
 
     # -- static keyspaces
 
@@ -240,8 +242,9 @@ class ReplicaFactory:
 
     def _on_erased(self, replica: Replica) -> None:
         self.wal.forget(replica.number)
-        # A replica has reference cycles. The server collects those rarely, and never if they predate `ready`.
-        replica.machine.release_cache()
+        replica.machine.release_cache()  # The collection comes later.
+        for listener in self.erasure_listeners:
+            listener()
 
     def set_owners(self, owners: KeyOwners, ready: bool, missing: Collection[bytes]) -> None:
         """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side

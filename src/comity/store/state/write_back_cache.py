@@ -290,6 +290,8 @@ class WriteBackCache:
         """Evict the keys and rows that were not used since the last `rotate`."""
         if self.cold:
             self.highest_evicted_hash = self.highest_stored_hash
+        if (pool := self.rows.pool) is not None and (self.cold or self.rows.cold):
+            pool.on_evicted(chain(self.cold.values(), self.rows.cold.values()))
         self.cold, self.rows.cold = {}, {}
         self.cold_bytes = self.rows.cold_bytes = 0
 
