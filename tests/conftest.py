@@ -72,8 +72,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.processes)
     if item.path.name == "test_mutants.py" or item.get_closest_marker("all_mutants"):
         item.add_marker(pytest.mark.mutants)
-    if item.get_closest_marker("nightly"):
-        item.add_marker(pytest.mark.soak)
     if _is_in(MEASURING_FOLDERS, item.path) and item.path.name not in NOT_MEASURING:
         item.add_marker(pytest.mark.no_forks)
 

@@ -56,15 +56,3 @@ jobs:
         with:
           name: failing-cases
           path: results/simulation
-
-  outside-the-sample:
-    if: github.event_name == 'schedule'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: make setup
-      - name: Run the seeds and mutants that a plain .ci/run leaves out
-        run: .venv/bin/python -m pytest -n auto -m "nightly or all_mutants" tests/unit tests/simulation

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import pytest
 from tests.support.migration_cases import case_with_migrations
-from tests.support.sampling import nightly_seeds
 
 from comity.simulator.generate import run_case
 
 SEEDS = [
-    *range(2),
-    *nightly_seeds(2, 4),
+    *range(4),
     # Regression: a write in flight when its node left the keyspace was acknowledged but not readable
     # elsewhere.
     242,

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from tests.support.backed_up_events import backed_up, before, contents
 from tests.support.backup_cluster import image_contents
 from tests.support.memory_client import OK
-from tests.support.sampling import sampled_mutants
 from tests.unit.backup.service_site import Site, open_site
 
 from comity.backup import housekeeping, point_ages, service
@@ -256,10 +255,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize(
-    "mutant",
-    sampled_mutants(MUTANTS, "points ordered by time", "rolled-back log decides", "jump counts as time"),
-)
+@pytest.mark.parametrize("mutant", MUTANTS)
 def test_mutant_is_caught(tmp_path, monkeypatch, mutant):
     monkeypatch.setattr(*MUTANTS[mutant])
     with pytest.raises(AssertionError, match=r"earlier point|wrong time|is gone|do not expire"):

@@ -5,7 +5,6 @@ import sys
 import tracemalloc
 
 import pytest
-from tests.support.sampling import nightly_seeds
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.formats.versions import WITH_LARGE_COLLECTIONS
@@ -106,11 +105,7 @@ def use_small_steps(monkeypatch) -> None:
     monkeypatch.setattr(pel, "STEP_IDS", 7)
 
 
-SEEDS = [
-    *range(2),
-    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 10)),
-    *nightly_seeds(10, 20),
-]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
 
 
 @pytest.mark.slow

@@ -16,7 +16,6 @@ from functools import partial
 
 import pytest
 from tests.support.ledgers import HashStore, Ledger
-from tests.support.sampling import sampled_mutants
 
 from comity.blocks.commit import cluster_log, coordinator, file_log
 from comity.blocks.commit.decisions import DecisionLog
@@ -228,16 +227,7 @@ BUGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "bug",
-    sampled_mutants(
-        BUGS,
-        "no fence",
-        "forgotten despite a failed commit",
-        "cluster ignores the epoch",
-        "file loses commits",
-    ),
-)
+@pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug, tmp_path, monkeypatch):
     module, right, wrong = BUGS[bug]
     source = inspect.getsource(module)

@@ -11,7 +11,6 @@ import random
 import pytest
 from tests.support import memory_cluster
 from tests.support.memory_cluster import Cluster
-from tests.support.sampling import nightly_seeds
 
 from comity.node import KeyspaceConfig, NodeLimits
 
@@ -127,7 +126,7 @@ class Churn:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(6), *nightly_seeds(6, 12)])
+@pytest.mark.parametrize("seed", range(12))
 def test_nodes_converge_and_all_clients_get_replies_under_churn(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

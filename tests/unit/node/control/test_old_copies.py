@@ -8,7 +8,6 @@ from unittest.mock import patch
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
-from tests.support.sampling import sampled_mutants
 from tests.support.waiting import run_until
 
 from comity.formats import wal
@@ -537,16 +536,7 @@ MUTANTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "mutant",
-    sampled_mutants(
-        MUTANTS,
-        "chain does not compare",
-        "primary may lack commits",
-        "outdated replica stays",
-        "wait has no limit",
-    ),
-)
+@pytest.mark.parametrize("mutant", MUTANTS)
 def test_mutant_is_caught(monkeypatch, mutant):
     test, *change = MUTANTS[mutant]
     monkeypatch.setattr(*change)

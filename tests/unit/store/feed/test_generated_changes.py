@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 from tests.support.generated_logs import Workload, disturb
-from tests.support.sampling import nightly_seeds
 from tests.support.state_machines import Log, Replica
 
 from comity.replica import SeededRng
@@ -83,6 +82,8 @@ def check(seed, entry_count):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(30), *nightly_seeds(30, 60)])
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
+)
 def test_events_replay_to_the_state_and_are_the_same_on_all_replicas(seed):
     check(seed, 200)

@@ -5,7 +5,6 @@ import struct
 
 import pytest
 from tests.support.generated_logs import Workload, disturb
-from tests.support.sampling import nightly_seeds
 from tests.support.state_machines import Log, Replica
 
 from comity.replica import SeededRng
@@ -188,12 +187,7 @@ def stored_digest(replica):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
-    [
-        0,
-        *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6)),
-        *nightly_seeds(6, 12),
-        *(pytest.param(n, marks=pytest.mark.soak) for n in range(12, 200)),
-    ],
+    [0, *(pytest.param(n, marks=pytest.mark.slow if n < 12 else pytest.mark.soak) for n in range(1, 200))],
 )
 def test_indexes_follow_all_changes_on_all_replicas(seed, monkeypatch):
     random, log = SeededRng(seed, "indexes"), Log()

@@ -17,7 +17,6 @@ from functools import reduce
 from operator import add, mul
 
 import pytest
-from tests.support.sampling import nightly_seeds
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import Log, Replica
 
@@ -192,8 +191,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize(
-    "seed",
-    [0, 1, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 18)], *nightly_seeds(18, 36)],
+    "seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 36)]]
 )
 def test_views_see_their_own_vectors_among_writes_flushes_and_snapshots(seed: int) -> None:
     rng, space = random.Random(seed), SPACES[seed % 6]
