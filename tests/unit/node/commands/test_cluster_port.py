@@ -178,6 +178,7 @@ def test_countkeysinslot_and_getkeysinslot_find_the_keys(cluster: Cluster) -> No
 
 
 def test_only_one_node_reports_keys_for_keyless_commands(cluster: Cluster) -> None:
+    assert Client(cluster, owner(cluster, "k"))("SET", "k", 1) == b"OK"
     clients = [Client(cluster, node) for node in (1, 2, 3)]
     first = Client(cluster, 1)("CLUSTER", "SLOTS")[0][2][0]
     for args in (("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000)):
