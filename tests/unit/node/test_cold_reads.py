@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 from tests.support.slow_disk import SlowDiskCluster
 
 from comity.node.groups.log import eviction
 from comity.node.runtime import disk_reads
 from comity.store.engines.memory import MemoryEngine
-from comity.store.errors import EngineError
+from comity.store.errors import EngineError, Uncached
 
 KEYS = [f"k:{n}" for n in range(200)]
 MEMBERS = [f"m{n}" for n in range(1500)]
@@ -80,7 +82,13 @@ def test_cold_commands_do_not_read_on_the_loop(case: str) -> None:
     cluster = filled(setup, data)
     cluster.make_cold()
     cluster.pause_loop_reads()
-    assert cluster.complete(*commands) == expected
+    gc.disable()
+    try:
+        assert cluster.complete(*commands) == expected
+        # An exception in a reference cycle would keep its requests until a collection.
+        assert not any(isinstance(each, Uncached) for each in gc.get_objects(0))
+    finally:
+        gc.enable()
     assert cluster.loop_reads <= (case == "gossip")  # It looks up one record of its own.
     for host in cluster.hosts.values():
         for replica in host.router.replicas.values():

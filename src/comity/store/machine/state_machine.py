@@ -559,7 +559,10 @@ class StateMachine:
         errors, which may occur on only one replica.
         """
         if isinstance(error, ENVIRONMENT_ERRORS):
-            raise error
+            try:
+                raise error
+            finally:
+                del error  # Its traceback refers to this frame, and a slow disk raises one for each read.
         self.command_exception_count += 1
         self.last_command_exception = f"{args[0][:64]!r}: {error!r}"
         return INTERNAL_ERROR
