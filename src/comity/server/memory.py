@@ -171,7 +171,7 @@ class MemoryReclaimer:
         buffer_bytes: int = 0,
     ) -> None:
         self._announce, self._cached_bytes, self._buffer_bytes = announce, cached_bytes, buffer_bytes
-        self._has_garbage = False
+        self._has_garbage = self._is_count_due = False
         self._urgent_due_s = self._checked_s = now_s
         self._due_s = now_s + RECLAIM_INTERVAL_S
         self._allocated = _allocated()
@@ -188,13 +188,17 @@ class MemoryReclaimer:
         if now_s < (self._urgent_due_s if is_urgent else self._due_s):
             return
         began_s = time.thread_time()
+        # Counting the allocations takes milliseconds, so the size of the process comes first.
+        needs_trim = is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes
+        self._is_count_due |= needs_trim
         if not has_large_requests or now_s - self._checked_s >= MAX_POSTPONEMENT_S:
             self._checked_s = now_s
-            if self._has_garbage or self._has_grown(is_urgent):
+            if self._has_garbage or (self._is_count_due and self._has_grown(is_urgent)):
                 self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
                 gc.collect()
-                self._allocated, self._has_garbage = _allocated(), False
-        if is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes:
+                self._allocated, self._has_garbage, needs_trim = _allocated(), False, True
+            self._is_count_due = False
+        if needs_trim:
             trim_heap()
             self._resident_bytes = resident_bytes()
         self._due_s = now_s + max(RECLAIM_INTERVAL_S, (time.thread_time() - began_s) / RECLAIM_TIME_SHARE)

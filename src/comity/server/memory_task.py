@@ -81,3 +81,4 @@ async def manage_memory(driver: AsyncioDriver, settings: ServerConfig) -> None:
         pause_s = min(caches.poll(), RECLAIM_INTERVAL_S / 4)
         await asyncio.sleep(GOVERNOR_INTERVAL_S if collect_young() else pause_s)
         reclaimer.poll(loop.time(), caches.is_tight, host.context.memory.has_large_requests)
+        await asyncio.sleep(0)  # Requests go between the two pauses.

@@ -18,7 +18,13 @@ from comity.units import MIB
 
 @pytest.mark.parametrize(
     ("grown", "collections", "trims"),
-    [("nothing", 0, 0), ("blocks", 1, 0), ("heap", 1, 0), ("resident", 0, 1)],
+    [
+        ("", 0, 0),
+        ("blocks heap", 0, 0),
+        ("blocks resident", 1, 1),
+        ("heap resident", 1, 1),
+        ("resident", 0, 1),
+    ],
 )
 def test_reclaimer_acts_once_on_each_kind_of_growth(
     monkeypatch: pytest.MonkeyPatch, grown: str, collections: int, trims: int
@@ -30,7 +36,7 @@ def test_reclaimer_acts_once_on_each_kind_of_growth(
     monkeypatch.setattr(memory, "_allocated", lambda: (sizes["blocks"], sizes["heap"]))
     monkeypatch.setattr(memory, "resident_bytes", lambda: sizes["resident"])
     reclaimer = MemoryReclaimer(0.0)
-    sizes[grown] = 1600
+    sizes.update(dict.fromkeys(grown.split(), 1600))
     reclaimer.poll(RECLAIM_INTERVAL_S - 1)
     assert (collect.call_count, trim.call_count) == (0, 0)
     for now_s in (RECLAIM_INTERVAL_S, 1e6):
@@ -56,6 +62,7 @@ def test_full_collection_needs_a_reason(monkeypatch, grown, reason, collections)
     monkeypatch.setattr(memory, "_allocated", lambda: (1000, 1000))
     reclaimer = MemoryReclaimer(0.0, Mock(), lambda: 1000 * memory.CACHED_BYTES_PER_BLOCK, 40_000)
     monkeypatch.setattr(memory, "_allocated", lambda: grown)
+    monkeypatch.setattr(memory, "resident_bytes", lambda: 1 << 60)
     if reason == "dropped":
         reclaimer.on_dropped()
     for now_s in (RECLAIM_INTERVAL_S, 1e6):
