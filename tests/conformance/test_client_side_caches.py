@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from contextlib import contextmanager
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from tests.support.reference_server import running
@@ -29,7 +30,9 @@ from tests.support.tracking_caches import (
 from tests.support.waiting import until
 
 from comity.node import NodeLimits
-from comity.units import MILLISECOND_NS
+from comity.protocols.engine.contract import EngineError, place_of
+from comity.simulator.runtime.external_backend import SimulatedEngine
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 pytestmark = pytest.mark.slow
 
@@ -99,6 +102,9 @@ class Trial:
     def fill(self, command="SET {} old"):
         self.write(command)
         self.world.run(self.delay_ms)
+        self.fill_caches()
+
+    def fill_caches(self):
         for cache in self.caches:
             cache.fill()
 
@@ -308,6 +314,77 @@ def test_key_whose_ttl_is_older_than_the_cache_is_invalidated_when_it_expires(na
     trial.fill("PING")
     assert trial.caches[0].copy == [b"old"]
     trial.expect(None, 600)
+
+
+def hold_commit(trial, monkeypatch):
+    """Write the key, and break the connection before the commit arrives. Return a function that lands it."""
+    commit, held = SimulatedEngine.commit, []
+
+    def hold(engine, space, changes):
+        if held or place_of(KEY.encode()) not in [row.place for row in changes.rows]:
+            return commit(engine, space, changes)
+        held.append(partial(commit, engine, space, changes))
+        raise EngineError("the connection broke")
+
+    monkeypatch.setattr(SimulatedEngine, "commit", hold)
+    assert "INDETERMINATE" in str(trial.other(f"SET {KEY} new"))
+    return held[0]
+
+
+@pytest.mark.parametrize("name", ["processes", "engine", "gateway to engine"])
+@pytest.mark.parametrize("is_cache_older", [True, False])
+def test_commit_that_lands_after_its_unknown_outcome_is_reported(name, is_cache_older, monkeypatch):
+    trial = Trial(name, [BROADCAST] if is_cache_older else [])
+    trial.fill()
+    land = hold_commit(trial, monkeypatch)
+    trial.caches.append(Cache(trial.world, BROADCAST, trial.other))
+    trial.world.run(3000)
+    trial.fill_caches()
+    assert [cache.copy for cache in trial.caches] == [[b"old"]] * len(trial.caches)
+    assert not land()
+    trial.expect(b"new", FLUSH_DELAY_MS)
+
+
+@pytest.mark.parametrize("limit_bytes", [0, 1000])
+def test_commit_is_in_doubt_until_writes_have_worked_for_a_while(limit_bytes, monkeypatch):
+    monkeypatch.setattr("comity.node.groups.external.doubtful_writes.DOUBT_NS", 2 * SECOND_NS)
+    monkeypatch.setattr("comity.node.groups.external.doubtful_writes.MAX_DOUBT_BYTES", limit_bytes)
+    trial = Trial("engine", [BROADCAST])
+    trial.fill()
+    land = hold_commit(trial, monkeypatch)
+    with monkeypatch.context() as outage:
+        outage.setattr(SimulatedEngine, "write", Mock(side_effect=EngineError("no standby answers")))
+        trial.world.run(4000)
+        trial.fill_caches()
+        assert not land()
+        trial.expect(b"new", FLUSH_DELAY_MS)
+    trial.world.run(2000)
+    idleness(trial)
+
+
+@pytest.mark.parametrize("end", ["stopped", "killed"])
+def test_commit_that_lands_after_its_process_has_ended_leaves_no_cache_stale(end, monkeypatch):
+    trial = Trial("processes", [BROADCAST])
+    world = trial.world
+    trial.fill()
+    land = hold_commit(trial, monkeypatch)
+    (world.stop if end == "stopped" else world.running.remove)(world.there)
+    trial.caches[0].reader = Line(world, world.here)
+    world.run(7000)
+    trial.fill_caches()
+    assert not land()
+    trial.expect(b"new", FLUSH_DELAY_MS)
+
+
+@pytest.mark.parametrize("name", ["processes", "engine", "gateway to engine"])
+def test_writer_that_is_cut_off_for_good_after_its_commit_leaves_no_cache_stale(name):
+    """To the others, this is a kill between the commit and its report."""
+    trial = Trial(name, [BROADCAST])
+    trial.world.run(3000)
+    trial.fill()
+    trial.world.silence_writer(partial(trial.write, "SET {} new"))
+    assert trial.outcomes(b"new") == {BROADCAST: STALE}
+    trial.expect(b"new", 6000)
 
 
 def test_process_that_reports_nothing_leaves_no_cache_stale():

@@ -197,9 +197,15 @@ class Nodes:
         self._wait(is_settled)
         self.run(500)
 
-    def isolate(self):
-        others = self.cluster.hosts.keys() - {self.here}
-        self.cluster.cut = {pair for other in others for pair in ((self.here, other), (other, self.here))}
+    def isolate(self, node=None):
+        node = node or self.here
+        others = self.cluster.hosts.keys() - {node}
+        self.cluster.cut = {pair for other in others for pair in ((node, other), (other, node))}
+
+    def silence_writer(self, write):
+        """Let a write at `there` be the last, and lose its report."""
+        self.isolate(self.there)
+        write()
 
     def rejoin(self):
         self.cluster.cut = set()
@@ -240,6 +246,10 @@ class Processes(SharedProcesses):
 
     def run(self, milliseconds):
         super().run(max(milliseconds, 10))
+
+    def silence_writer(self, write):
+        write()
+        self.running.remove(self.there)
 
     def isolate(self):
         self.here.fault = lambda: "refused"

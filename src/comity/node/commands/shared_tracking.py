@@ -13,6 +13,8 @@ import msgspec
 
 from comity.node.commands.remote_subscribers import EXPIRY_NS
 from comity.node.dispatch.tracking import TrackingTable
+from comity.node.groups.external.doubtful_writes import DOUBT_NS
+from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.processes.exchange import GREETING_NS, POLL_INTERVAL_NS, SEND_INTERVAL_NS, Exchange
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -29,6 +31,8 @@ class Prefixes(msgspec.Struct, frozen=True):
 
     wanted: tuple[bytes, ...] = ()
     reported: tuple[bytes, ...] = ()
+    # Whether one of its commits may land later, even after the process has gone.
+    has_doubts: bool = False
 
 
 Changes = list[tuple[int, list[bytes] | None]]
@@ -48,6 +52,8 @@ class SharedTracking:
     _unsent_bytes: int = 0
     _polled_ns: int = 0
     """When the last successful round has ended."""
+    _doubt_ends_ns: int = 0
+    """Until this time, a commit of a process that has gone may land."""
 
     def __post_init__(self) -> None:
         self.context, self.router = self.tracking.context, self.tracking.router
@@ -63,7 +69,10 @@ class SharedTracking:
     def take_prefixes(self, *, with_state: bool) -> Prefixes | None:
         """Return the prefixes for the next batch, or None if the others know them."""
         reported = {prefix for each in self._received.values() for prefix in each.wanted}
-        before, self._sent = self._sent, Prefixes(self.tracking.prefixes(), tuple(sorted(reported)))
+        groups = [each for each in self.router.replicas.values() if isinstance(each, ExternalGroup)]
+        has_doubts = not all(each.doubts.is_empty for each in groups)
+        before = self._sent
+        self._sent = Prefixes(self.tracking.prefixes(), tuple(sorted(reported)), has_doubts)
         self.router.listen_to_backends(self._on_change, wanted=bool(reported))
         return self._sent if self._sent != before or (with_state and before != Prefixes()) else None
 
@@ -101,8 +110,11 @@ class SharedTracking:
     def on_round_ended(self) -> None:
         """Flush the caches if a process has gone, which reports no more expiries."""
         others = self.exchange.others
-        if self._is_out_of_touch() or self._received.keys() - others.keys():
+        gone = [each for name, each in self._received.items() if name not in others]
+        if gone or self._is_out_of_touch():
             self.flush()
+        if any(each.has_doubts for each in gone):
+            self._doubt_ends_ns = self.context.now_ns + DOUBT_NS
         self._received = {name: self._received.get(name, Prefixes()) for name in others}
         if not self.exchange.error:
             self._polled_ns = self.context.now_ns
@@ -117,9 +129,8 @@ class SharedTracking:
     def _check(self) -> None:
         exchange = self.exchange
         self._timer.set(self.context.now_ns + CHECK_INTERVAL_NS if self.tracking.by_prefix else NEVER)
-        if self._is_out_of_touch() or any(
-            exchange.silent_ns(at) >= EXPIRY_NS for at in exchange.others.values()
-        ):
+        is_one_silent = any(exchange.silent_ns(each) >= EXPIRY_NS for each in exchange.others.values())
+        if is_one_silent or self._is_out_of_touch() or self.context.now_ns < self._doubt_ends_ns:
             self.flush()
         else:
             reported = [set(each.reported) for each in self._received.values()]

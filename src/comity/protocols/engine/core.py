@@ -125,6 +125,8 @@ class EngineCore(KeyedCore):
         """The error of the last failed write, until a write has stored a row."""
         self.written_rows: list[Row] = []
         """The rows that this node has changed, or may have. The node drains this list."""
+        self.doubtful_rows: list[Row] = []
+        """Those of `written_rows` whose commit may yet take effect. The node drains both together."""
         self.counts = {"calls": 0, "conflicts": 0, "failures": 0, "fenced": 0}
         self.receipts = Receipts(context.node)
         """The node replaces this with one that follows the cluster's format."""
@@ -426,6 +428,7 @@ class EngineCore(KeyedCore):
                 pass
             case _ if run is not None and run.commit is not None:
                 self.written_rows += run.commit.rows
+                self.doubtful_rows += run.commit.rows
                 if batch.receipt is not None:
                     self._unsettled.append(batch)
                     return

@@ -40,7 +40,7 @@ class ChangeReports:
         if not self._listeners:
             return
         values = {row.place[PLACE_BYTES:]: row.value for row in rows if row.place.startswith(VALUES)}
-        self._report(values)
+        self.report(values)
         for key, value in values.items():
             if value and (expiry_ms := first_deadline(value)):
                 self.expect_expiry(key, expiry_ms)
@@ -51,7 +51,7 @@ class ChangeReports:
             return
         if self._size_bytes > MAX_EXPIRY_BYTES:
             self._forget_expiries()
-            self._tell(None)
+            self.report_all()
         self._expiry_ms[key] = expiry_ms
         self._size_bytes += len(key) + EXPIRY_OVERHEAD_BYTES
         heappush(self._expiries, (expiry_ms, key))
@@ -72,14 +72,19 @@ class ChangeReports:
         self.deadline_ns = NEVER
         if expiries:
             self.deadline_ns = self.context.now_ns + (expiries[0][0] + 1 - now_ms) * MILLISECOND_NS
-        self._report(expired)
+        self.report(expired)
 
     def _forget_expiries(self) -> None:
         self._expiry_ms, self._expiries, self._size_bytes = {}, [], 0
 
-    def _report(self, changed: Iterable[bytes]) -> None:
+    def report(self, changed: Iterable[bytes]) -> None:
+        """Report keys as changed."""
         if keys := [key for key in changed if not is_probe_key(key)]:
             self._tell(keys)
+
+    def report_all(self) -> None:
+        """Report that any key may have changed."""
+        self._tell(None)
 
     def _tell(self, keys: list[bytes] | None) -> None:
         for listener in self._listeners.copy():

@@ -21,6 +21,7 @@ from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.change_reports import ChangeReports
 from comity.node.groups.external.describer import Describer
+from comity.node.groups.external.doubtful_writes import DoubtfulWrites
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
 from comity.node.groups.external.health import HealthCheck
@@ -87,6 +88,7 @@ class ExternalGroup(KeyedReplica):
     ) -> None:
         super().__init__(context, clients, jobs, number, name, protocol, core, machine, semantics)
         self.reports = ChangeReports(context, router, number)
+        self.doubts = DoubtfulWrites(context, core, self.reports)
         earlier_clients = EarlierClients(router, self.keyspace_name)
         self.executor = BackendExecutor(context, limits, earlier_clients, self.reports.expect_expiry)
         self.claim = Claim.parse(space)
@@ -229,6 +231,9 @@ class ExternalGroup(KeyedReplica):
             self.core.written_rows, places = [], [row.place for row in rows]
             self.awaited.on_local_writes(rows)
             self.reports.on_local_writes(rows)
+            if self.core.doubtful_rows:
+                self.doubts.add(self.core.doubtful_rows)
+                self.core.doubtful_rows = []
             self.watcher.on_local_writes([each[PLACE_BYTES:] for each in places if each.startswith(VALUES)])
 
     def _rejection_reply(self, outcome: Refused, *, late: bool = False) -> bytes:
@@ -299,6 +304,7 @@ class ExternalGroup(KeyedReplica):
         self.watcher.tick()
         self.awaited.tick()
         self.reports.tick()
+        self.doubts.tick()
         self.health_check.tick()
 
     def on_timer(self, now_ns: int) -> None:
@@ -320,5 +326,7 @@ class ExternalGroup(KeyedReplica):
 
     def deadline_ns(self) -> int:
         sweeps_ns = [each.deadline_ns for each in self.sweepers]
-        due_ns = min(self.health_check.deadline_ns, self.reports.deadline_ns, *sweeps_ns)
+        due_ns = min(
+            self.health_check.deadline_ns, self.reports.deadline_ns, self.doubts.deadline_ns, *sweeps_ns
+        )
         return min(super().deadline_ns(), due_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)
