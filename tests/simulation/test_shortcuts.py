@@ -219,7 +219,7 @@ def accounted(monkeypatch):
 
 @pytest.mark.parametrize(
     ("part", "preferred"),
-    [("first", ()), ("crowd", LATE_CROWD_SEEDS), pytest.param("crowd", (), marks=pytest.mark.nightly)],
+    [("first", ()), ("crowd", LATE_CROWD_SEEDS), pytest.param("crowd", (), marks=pytest.mark.soak)],
     ids=["first", "crowd", "crowd-in-order"],
 )
 def test_default_seeds_pass_and_reach_each_shortcut(monkeypatch, accounted, part, preferred):
