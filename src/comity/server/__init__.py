@@ -11,7 +11,7 @@ Start with `node`, which assembles a process, and `driver`, which performs the I
 | Peer port | `peer_client`, `peer_server`, `peer_auth`, `cluster_key` |
 | Admin port | `admin`, `http`, `probes` |
 | Data directory | `datadir`, `wal_files`, `wal_mark`, `sync_policy`, `segment_store`, `headroom`, `ballast` |
-| Keys and certificates | `tls`, `certificates`, `pki_dir`, `encryption`, `charters` |
+| Keys and certificates | `tls`, `tls_transport`, `certificates`, `pki_dir`, `encryption`, `charters` |
 | External backends | `external`, `engine_calls`, `disposable`, `backend_config` |
 | Embedded mode | `embedded`, `embedded_*` |
 | Reports | `audit`, `notifier`, `tracing`, `resources` |

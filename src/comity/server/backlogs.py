@@ -32,8 +32,8 @@ from comity.system.calls import unacknowledged_bytes
 from comity.units import SECOND_NS
 
 PIECE_BYTES = 256 << 10
-"""The most reply bytes that are passed to a transport at once. A TLS transport hides the bytes that it has
-encrypted, so a larger write would escape the limits, and the client's progress in it would not be seen.
+"""The most reply bytes that are passed to a transport at once. A TLS transport makes an encrypted copy of
+each write, and frees no part of it before the rest.
 """
 MIN_CHUNK_BYTES = 16 << 10
 """Requests that are read ahead are joined into chunks of at least this size, to bound the overhead."""

@@ -23,6 +23,7 @@ from comity.server.backlogs import PIECE_BYTES, Backlogs, Closing
 from comity.server.host_loop import HostLoop
 from comity.server.listener import Listener, bind
 from comity.server.tls import Tls
+from comity.server.tls_transport import CONNECTION_BYTES
 from comity.system.calls import tune_connection
 
 HIGH_WATER_BYTES = SMALL_BYTES
@@ -217,6 +218,10 @@ class ClientPort:
         for client in list(self.clients.values()):
             if isinstance(client, Client) and client.transport and self.tls.is_revoked(client.transport):
                 client.transport.abort()
+
+    def tls_bytes(self) -> int:
+        """Return an estimate of the memory that the clients' TLS connections hold while they are idle."""
+        return 0 if self.tls is None else len(self.clients) * CONNECTION_BYTES
 
     def _free_slots(self) -> int:
         return self.bounds.connections + MAX_OVER_LIMIT_CLIENTS - len(self.clients)

@@ -20,6 +20,7 @@ from comity.observe.log import error_text
 from comity.parsing.addresses import host_error
 from comity.parsing.urls import reject_bare_number
 from comity.server.errors import AddressError, StartError
+from comity.server.tls_transport import TlsTransport
 from comity.system.calls import raise_open_file_limit
 from comity.system.forks import keep_from_children
 
@@ -240,9 +241,10 @@ class Listener:
             if tls is None or (self._tls_optional and not await _speaks_tls(accepted)):
                 await loop.connect_accepted_socket(self._protocol_factory, accepted)
             else:
-                await loop.connect_accepted_socket(
-                    self._protocol_factory, accepted, ssl=tls(), ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
-                )
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                    await TlsTransport(self._protocol_factory(), tls()).open(
+                        lambda factory: loop.connect_accepted_socket(factory, accepted)
+                    )
         except (OSError, TimeoutError):
             accepted.close()  # The client disconnected, or its TLS handshake failed.
         except asyncio.CancelledError:

@@ -78,10 +78,16 @@ def has_room(budget_bytes: int, needed_bytes: int = 0) -> bool:
 
 
 class CacheGovernor:
-    """Shrinks the key caches while the process is close to its budget, whatever has taken the memory."""
+    """Shrinks the key caches while the process is close to its budget, whatever has taken the memory.
 
-    def __init__(self, budget_bytes: int, pool: CachePool) -> None:
-        self._budget_bytes, self._pool = budget_bytes, pool
+    They also give up the share of the budget that `connection_bytes` takes. Connections are charged to the
+    caches and not to requests, so that no client is refused because of them.
+    """
+
+    def __init__(
+        self, budget_bytes: int, pool: CachePool, connection_bytes: Callable[[], int] = lambda: 0
+    ) -> None:
+        self._budget_bytes, self._pool, self._connection_bytes = budget_bytes, pool, connection_bytes
         self._full_bytes = pool.limit_bytes
         self._steps = GOVERNOR_STEPS
         self._trimmed_bytes = 0
@@ -95,7 +101,7 @@ class CacheGovernor:
             steps = max(1, steps // 2)
         elif used_bytes < LOW_WATER * self._budget_bytes:
             steps = min(GOVERNOR_STEPS, steps + 1)
-        if steps != self._steps:
+        if steps != self._steps or self._limit_bytes(steps) != self._pool.limit_bytes:
             self._resize(steps)
         return max(GOVERNOR_INTERVAL_S, (high_bytes - used_bytes) / MAX_GROWTH_BYTES_PER_S)
 
@@ -137,7 +143,11 @@ class CacheGovernor:
 
     def _resize(self, steps: int) -> None:
         self._steps = steps
-        self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
+        self._pool.resize(self._limit_bytes(steps))
+
+    def _limit_bytes(self, steps: int) -> int:
+        taken_steps = GOVERNOR_STEPS * self._connection_bytes() // self._budget_bytes
+        return self._full_bytes * max(1, min(steps, GOVERNOR_STEPS - taken_steps)) // GOVERNOR_STEPS
 
     @property
     def is_reduced(self) -> bool:
@@ -159,8 +169,8 @@ class MemoryReclaimer:
 
     A full collection cannot be interrupted, and its length grows with the caches. So it needs a reason:
     something was dropped, memory is short, or the process has grown by more than `cached_bytes` (the key
-    caches) and `buffer_bytes` (the most that other caches and buffers take) explain. It is first reported to
-    `announce`, like a command on that many elements; see `TimeoutExtension.on_progress`.
+    caches), `buffer_bytes` (the most that other caches and buffers take) and `connection_bytes` explain. It
+    is first reported to `announce`, like a command on that many elements; see `TimeoutExtension.on_progress`.
     """
 
     def __init__(
@@ -169,7 +179,9 @@ class MemoryReclaimer:
         announce: Callable[[int], object] = lambda _: None,
         cached_bytes: Callable[[], int] = lambda: 0,
         buffer_bytes: int = 0,
+        connection_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._connection_bytes = connection_bytes
         self._announce, self._cached_bytes, self._buffer_bytes = announce, cached_bytes, buffer_bytes
         self._has_garbage = self._is_count_due = False
         self._urgent_due_s = self._checked_s = now_s
@@ -208,7 +220,7 @@ class MemoryReclaimer:
         blocks, heap = _allocated()
         if not is_urgent:
             blocks -= (cached_bytes := self._cached_bytes()) // CACHED_BYTES_PER_BLOCK
-            heap -= cached_bytes + self._buffer_bytes
+            heap -= cached_bytes + self._buffer_bytes + self._connection_bytes()
         factor = RECLAIM_GROWTH if is_urgent else UNEXPLAINED_GROWTH
         return blocks > factor * self._allocated[0] or heap > factor * self._allocated[1]
 

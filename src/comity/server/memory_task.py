@@ -54,17 +54,20 @@ def collect_young() -> bool:
     return True
 
 
-async def manage_memory(driver: AsyncioDriver, settings: ServerConfig) -> None:
+async def manage_memory(
+    driver: AsyncioDriver, settings: ServerConfig, connection_bytes: Callable[[], int]
+) -> None:
     """Resize the caches and free unused memory, until the task is cancelled."""
     loop, host, budget = asyncio.get_running_loop(), driver.host, settings.budget
     extension, bounds = host.context.timeout_extension, host.context.bounds
     block_cache_bytes = budget.cache_bytes(settings.block_cache_bytes, BLOCK_CACHE_BYTES)
-    caches = CacheGovernor(budget.total_bytes, host.cache_pool)
+    caches = CacheGovernor(budget.total_bytes, host.cache_pool, connection_bytes)
     reclaimer = MemoryReclaimer(
         loop.time(),
         lambda elements: driver.deliver(extension.on_progress, elements),
         lambda: host.cache_pool.used_bytes + bounds.flush_bytes,
         block_cache_bytes + bounds.log_bytes + bounds.unflushed_bytes,
+        connection_bytes,
     )
 
     def make_room(arguments: int, size: int) -> None:

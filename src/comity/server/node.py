@@ -563,7 +563,7 @@ def serve(
             if parent_fd is not None:
                 loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
             watcher = loop.create_task(_announce_ready(node, ready))
-            reclaiming = driver.supervise("memory", manage_memory(driver, settings))
+            reclaiming = driver.supervise("memory", manage_memory(driver, settings, driver.clients.tls_bytes))
             await node.wait_until_ended()
             watcher.cancel()
             reclaiming.cancel()

@@ -42,6 +42,7 @@ from comity.observe.log import error_text
 from comity.parsing.addresses import host_in
 from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
+from comity.server.tls_transport import TlsTransport
 from comity.system.calls import set_ack_timeout, tune_connection
 from comity.system.dialing import KnownHost, connect_to_any
 from comity.system.forks import keep_from_children
@@ -285,15 +286,17 @@ class PeerLink:
         """Open the connection, with TLS if configured. If optional TLS fails, the next attempt omits it."""
         loop, tls = asyncio.get_running_loop(), self.auth.tls
         context = tls.outgoing_context if tls is not None and not self._try_plaintext else None
-        name, self._try_plaintext = host if context is not None else None, False
+        self._try_plaintext = False
+
+        async def connect(ip: str) -> None:
+            if context is None:
+                await loop.create_connection(lambda: outbound, ip, port)
+            else:
+                transport = TlsTransport(outbound, context, host)
+                await transport.open(lambda factory: loop.create_connection(factory, ip, port))
+
         try:
-            await connect_to_any(
-                resolved,
-                lambda ip: loop.create_connection(
-                    lambda: outbound, ip, port, ssl=context, server_hostname=name
-                ),
-                DIAL_TIMEOUT_S,
-            )
+            await connect_to_any(resolved, connect, DIAL_TIMEOUT_S)
         except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
             self._try_plaintext = tls is not None and context is not None and tls.optional
             raise

@@ -138,6 +138,7 @@ class Tls:
     ) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION  # So a write never has to wait for input.
         # The identity is checked by the certificate's URI instead; see `Identity`.
         context.check_hostname = False
         context.verify_mode = verify

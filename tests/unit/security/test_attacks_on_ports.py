@@ -215,8 +215,9 @@ def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None
         client_cert = str(made), str(made.with_suffix(".key"))
         with node.connect(node.node.redis_port, client_cert) as connection:
             assert answer(connection, ("ACL", "WHOAMI")) == b"$5\r\nadmin\r\n"
-        node.pki.revoke(node.pki.issued[-1].serial)
-        node.wait_for("certificates taken up")
+            node.pki.revoke(node.pki.issued[-1].serial)
+            node.wait_for("certificates taken up")
+            assert receive(connection) == b""
         try:
             with node.connect(node.node.redis_port, client_cert) as connection:
                 data = answer(connection, ("ACL", "WHOAMI"))

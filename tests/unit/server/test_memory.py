@@ -173,3 +173,24 @@ def test_default_sizes_are_encoded_as_numbers() -> None:
     settings = ServerConfig()
     assert msgspec.json.decode(msgspec.json.encode(settings))["cache_bytes"] == settings.cache_bytes
     assert type(msgspec.to_builtins(settings)["cache_bytes"]) is int
+
+
+def test_caches_give_up_the_share_of_the_budget_that_connections_take(monkeypatch):
+    monkeypatch.setattr(memory, "anonymous_bytes", lambda: 500)
+    pool, connection_bytes = CachePool(800, list), Mock()
+    caches = memory.CacheGovernor(1000, pool, connection_bytes)
+    for connection_bytes.return_value, limit in ((100, 800), (250, 600), (5000, 100), (0, 800)):
+        caches.poll()
+        assert pool.limit_bytes == limit
+
+
+@pytest.mark.parametrize(("connection_bytes", "collections"), [(0, 1), (99_000, 0)])
+def test_growth_by_connections_causes_no_collection(monkeypatch, connection_bytes, collections):
+    monkeypatch.setattr(gc, "collect", collect := Mock())
+    monkeypatch.setattr(memory, "trim_heap", Mock())
+    monkeypatch.setattr(memory, "_allocated", lambda: (1000, 1000))
+    reclaimer = MemoryReclaimer(0.0, connection_bytes=lambda: connection_bytes)
+    monkeypatch.setattr(memory, "_allocated", lambda: (1000, 100_000))
+    monkeypatch.setattr(memory, "resident_bytes", lambda: 1 << 60)
+    reclaimer.poll(RECLAIM_INTERVAL_S)
+    assert collect.call_count == collections

@@ -75,7 +75,9 @@ def test_dropped_shard_is_collected(monkeypatch):
     monkeypatch.setattr(memory_task, "collect_young", lambda: False)
 
     async def drop():
-        task = asyncio.create_task(memory_task.manage_memory(Mock(host=cluster.hosts[1]), ServerConfig()))
+        task = asyncio.create_task(
+            memory_task.manage_memory(Mock(host=cluster.hosts[1]), ServerConfig(), lambda: 0)
+        )
         await asyncio.sleep(0)
         assert client("KEYSPACE DROP short-lived DELETE") == OK
         cluster.run(5000)

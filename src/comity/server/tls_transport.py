@@ -1,0 +1,234 @@
+"""TLS on top of a plain transport, with buffers of one record; see decision 52.
+
+A `ssl.MemoryBIO` never shrinks, so data passes through it one record at a time. Everything that arrives is
+decrypted at once, and everything that is written is encrypted at once. Flow control is therefore that of the
+plain transport, whose write buffer has all unsent bytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable, Iterable
+from enum import Enum, auto
+from typing import Any, cast
+
+RECORD_BYTES = 16 << 10
+"""The most plaintext in a TLS record."""
+BUFFER_BYTES = RECORD_BYTES + 128
+"""Room for an encrypted record. A larger one takes two steps."""
+CONNECTION_BYTES = 80 << 10
+"""The approximate memory of an idle TLS client whose buffers have been full."""
+CLOSE_TIMEOUT_S = 30.0
+"""A closing connection is aborted if the other end has not closed it after this time."""
+
+Buffer = bytes | bytearray | memoryview
+
+
+class _Stage(Enum):
+    HANDSHAKE = auto()
+    OPEN = auto()
+    CLOSING = auto()
+    """Input is discarded until the other end closes too, because a reset could destroy what was sent."""
+    CLOSED = auto()
+
+
+class _Unconnected(asyncio.Transport):
+    def abort(self) -> None:
+        pass
+
+
+class TlsTransport(asyncio.Transport, asyncio.Protocol):
+    """The transport of `protocol`, and the protocol of a plain transport. Call `open` to connect them.
+
+    It acts as the client if `server_hostname` is given, and otherwise as the server. One direction cannot be
+    closed alone, so the result of `protocol.eof_received` is ignored.
+    """
+
+    def __init__(
+        self, protocol: asyncio.Protocol, context: ssl.SSLContext, server_hostname: str | None = None
+    ) -> None:
+        self._protocol = protocol
+        self._plain: asyncio.Transport = _Unconnected()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname is None, server_hostname)
+        self._info: dict[str, object] = {"sslcontext": context}
+        self._stage = _Stage.HANDSHAKE
+        self._is_announced = False
+        """Whether `protocol.connection_made` has been called."""
+        self._handshake_ended = asyncio.Event()
+        self._error: Exception | None = None
+        self._close_timer: asyncio.TimerHandle | None = None
+
+    async def open(self, connect: Callable[[Callable[[], asyncio.Protocol]], Awaitable[object]]) -> None:
+        """Call `connect` with a protocol factory, and wait for the handshake, without a time limit.
+
+        Raises `OSError`, which includes `ssl.SSLError`.
+        """
+        try:
+            await connect(lambda: self)
+            await self._handshake_ended.wait()
+            if not self._is_announced:
+                raise self._error or ConnectionResetError("the connection closed during the TLS handshake")
+        except BaseException:
+            self._error = None  # Its traceback refers to this object.
+            self.abort()
+            raise
+
+    # -- called by the plain transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._plain = cast("asyncio.Transport", transport)
+        if self._stage is _Stage.CLOSED:
+            self._plain.abort()
+        else:
+            self.data_received(b"")  # A client speaks first.
+
+    def data_received(self, data: bytes) -> None:
+        if self._stage is _Stage.CLOSED:
+            return
+        try:
+            plaintext, has_ended = self._decrypt(data)
+        except ssl.SSLError as error:
+            self._fail(error)
+            return
+        if self._outgoing.pending:
+            self._plain.write(self._outgoing.read())
+        if not self._is_announced and self._stage is _Stage.OPEN:
+            self._info["peercert"] = self._tls.getpeercert()
+            self._is_announced = True
+            self._handshake_ended.set()
+            self._protocol.connection_made(self)
+        if plaintext and self._stage is _Stage.OPEN:
+            self._protocol.data_received(plaintext)
+        if has_ended:
+            self.eof_received()
+
+    def _decrypt(self, data: bytes) -> tuple[bytes, bool]:
+        """Return the plaintext of the records that `data` completes, and whether the other end has closed."""
+        incoming, pieces = self._incoming, list[bytes]()
+        rest = data if len(data) <= BUFFER_BYTES else memoryview(data)
+        in_handshake = self._stage is _Stage.HANDSHAKE
+        while True:
+            if rest:
+                rest = rest[incoming.write(rest[: BUFFER_BYTES - incoming.pending]) :]
+            try:
+                if in_handshake:
+                    self._tls.do_handshake()
+                    self._stage, in_handshake = _Stage.OPEN, False
+                elif piece := self._tls.read(RECORD_BYTES):
+                    pieces.append(piece)
+                else:
+                    return b"".join(pieces), True
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLZeroReturnError:
+                return b"".join(pieces), True
+            if not (rest or incoming.pending):
+                return b"".join(pieces), False
+
+    def eof_received(self) -> None:
+        if self._stage is _Stage.OPEN:
+            self._protocol.eof_received()
+        self.close()
+        self._stage = _Stage.CLOSED
+        self._plain.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._stage = _Stage.CLOSED
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+        self._handshake_ended.set()
+        # Without this reference cycle, the buffers are freed at once.
+        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        if self._is_announced:
+            error, self._error = self._error, None
+            protocol.connection_lost(error or exc)
+
+    def pause_writing(self) -> None:
+        if self._is_announced:
+            self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._is_announced:
+            self._protocol.resume_writing()
+
+    # -- called by the protocol
+
+    def write(self, data: Buffer) -> None:
+        """Encrypt and send `data`, or drop it if the connection is closing."""
+        if len(data) > RECORD_BYTES:
+            self.writelines([data])
+        elif data and self._stage is _Stage.OPEN and not self._plain.is_closing():
+            try:
+                self._tls.write(data)
+            except ssl.SSLError as error:
+                self._fail(error)
+            else:
+                self._plain.write(self._outgoing.read())
+
+    def writelines(self, list_of_data: Iterable[Buffer]) -> None:
+        """Like `write`, for several buffers."""
+        if self.is_closing():
+            return
+        records, encrypt, take = [], self._tls.write, self._outgoing.read
+        try:
+            for data in list_of_data:
+                view = memoryview(data)
+                for start in range(0, len(view), RECORD_BYTES):
+                    encrypt(view[start : start + RECORD_BYTES])
+                    records.append(take())
+        except ssl.SSLError as error:
+            self._fail(error)
+        else:
+            if records:
+                self._plain.writelines(records)
+
+    def close(self) -> None:
+        """Send what has been written and TLS's closing alert, and close once the other end has answered."""
+        if self._stage is not _Stage.OPEN or self._plain.is_closing():
+            return
+        self._stage = _Stage.CLOSING
+        self._close_timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.abort)
+        try:
+            self._tls.unwrap()
+        except ssl.SSLWantReadError:
+            self._plain.resume_reading()
+        except ssl.SSLError as error:
+            self._fail(error)
+            return
+        self._plain.write(self._outgoing.read())
+
+    def abort(self) -> None:
+        """Close at once, and drop the unsent data."""
+        self._stage = _Stage.CLOSED
+        self._plain.abort()
+
+    def _fail(self, error: ssl.SSLError) -> None:
+        self._error = error.with_traceback(None)
+        self.abort()
+
+    def is_closing(self) -> bool:
+        return self._stage is not _Stage.OPEN or self._plain.is_closing()
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return `sslcontext`, `peercert`, or what the plain transport knows."""
+        return self._info[name] if name in self._info else self._plain.get_extra_info(name, default)
+
+    def pause_reading(self) -> None:
+        if not self.is_closing():
+            self._plain.pause_reading()
+
+    def resume_reading(self) -> None:
+        if not self.is_closing():
+            self._plain.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        return self._plain.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        if not self.is_closing():
+            self._plain.set_write_buffer_limits(high, low)
