@@ -179,6 +179,11 @@ class SharedMessages:
             pass
         self._changed, self._written, self._outbox.has_dropped = {}, {}, False
 
+    def drop_messages(self) -> bool:
+        """Drop the queued messages, and return whether the next batch will report a gap."""
+        self._outbox.drop_all()
+        return self._outbox.has_dropped
+
     def on_batches_undone(self) -> None:
         """Tell the other processes of the gap."""
         self._outbox.has_dropped = True

@@ -248,6 +248,16 @@ class Findings(NamedTuple):
     remarks: list[str]
 
 
+class QuotaUse(NamedTuple):
+    """The result of a driver's optional method `quota_use`, which returns None if it cannot tell.
+
+    `used_bytes` includes old revisions and other applications' data. At `quota_bytes`, all writes fail.
+    """
+
+    used_bytes: int
+    quota_bytes: int
+
+
 class Engine(Protocol):
     """A backend driver for one URL. Its calls block, must be thread-safe, and raise `EngineError`."""
 

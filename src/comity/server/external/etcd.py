@@ -2,7 +2,7 @@
 
 The URL is etcd://[user@]host:port[,host:port...][/prefix], or etcds:// for TLS. Credentials come from
 etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY. The operator's own URL
-may have user:password@ instead of the first.
+may have user:password@ instead of the first, and may end with ?quota-backend-bytes=NUMBER.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from comity.protocols.engine.contract import (
     EngineError,
     Findings,
     Full,
+    QuotaUse,
     Range,
     Rejected,
     Row,
@@ -38,9 +39,13 @@ from comity.protocols.engine.contract import (
     TooLarge,
     Unavailable,
 )
+from comity.server.external._etcd_metrics import IN_USE, QUOTA, read_gauges
 
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
+QUOTA_PARAMETER = re.compile(r"quota-backend-bytes=(-1|[1-9][0-9]{0,18})")
+QUOTA_INTERVAL_S = 60
+"""How often a member is asked for its quota, which a restart can change."""
 GRPC_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", ANSWER_BYTES),
     ("grpc.enable_retries", 0),
@@ -101,6 +106,14 @@ class Member:
         else:
             self.channel = grpc.insecure_channel(self.address, GRPC_CHANNEL_OPTIONS)
         self.kv_stub = rpc.KVStub(self.channel)
+        self.secure, self._quota_bytes, self._quota_due_s = secure, 0, 0.0
+
+    def read_quota_bytes(self) -> int:
+        """Return the member's quota as last seen. It is 0 if unknown, and negative if there is none."""
+        if time.monotonic() >= self._quota_due_s:
+            self._quota_bytes = read_gauges(self.address, self.secure).get(QUOTA, self._quota_bytes)
+            self._quota_due_s = time.monotonic() + QUOTA_INTERVAL_S
+        return self._quota_bytes
 
 
 class Watch:
@@ -148,6 +161,12 @@ class Etcd:
         self._password = ""
         if trusted and (login := re.fullmatch(r"(\w+://[^/:@]+):([^/@]*)(@.*)", url)):
             url, self._password = login[1] + login[3], unquote(login[2])
+        self._given_quota_bytes = 0
+        if trusted and "?" in url:
+            url, _, parameters = url.partition("?")
+            if (quota := QUOTA_PARAMETER.fullmatch(parameters)) is None:
+                raise ValueError("the URL's only parameter is quota-backend-bytes, a positive number or -1")
+            self._given_quota_bytes = int(quota[1])
         if (found := URL.fullmatch(url)) is None:
             raise ValueError("the URL must look like etcd://[user@]host:2379[,host:2379...][/prefix]")
         secure, self.user, addresses, prefix = found.groups()
@@ -468,6 +487,25 @@ class Etcd:
             self._deleted_fences.discard(name)
         return not found.more
 
+    def quota_use(self) -> QuotaUse | None:
+        """Return how much of its quota the current member uses, or None if it has none or does not tell.
+
+        etcd compares the size of its file with the quota. But it reuses the pages that a compaction frees, so
+        only those in use count here.
+        """
+        member = self._member
+        if (quota_bytes := self._given_quota_bytes or member.read_quota_bytes()) <= 0:
+            return None
+        try:
+            return QuotaUse(self._status().dbSizeInUse, quota_bytes)
+        except Rejected:
+            used_bytes = read_gauges(member.address, member.secure).get(IN_USE)
+            return None if used_bytes is None else QuotaUse(used_bytes, quota_bytes)
+
+    def _status(self) -> Any:
+        """Return the member's status. etcd 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11 require the root role."""
+        return self._call(lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest())
+
     def inspect(self) -> Findings:
         """Report etcd's members and alarms. Its command-line flags are not available."""
         self._call(lambda member: member.kv_stub.Range, rpc.RangeRequest(key=self._fence_key("")))
@@ -478,10 +516,8 @@ class Etcd:
         spare = (voters - 1) // 2
         product, settings = "etcd", {"voting members": str(voters)}
         try:
-            status = self._call(
-                lambda member: rpc.MaintenanceStub(member.channel).Status, rpc.StatusRequest()
-            )
-        except Rejected:  # etcd 3.6.0 to 3.6.11 require the root role.
+            status = self._status()
+        except Rejected:
             remarks = ["etcd shows its version, size and alarms only to the root role"]
         else:
             product, settings["database bytes"] = f"etcd {status.version}", str(status.dbSize)

@@ -8,6 +8,10 @@ A new process *greets* the others by storing its head. They confirm by naming it
 part at which it may begin. IDs are random, so a restored log has nothing for a new process. A running process
 that finds its own head changed, by a restore or a removal, starts over as a new one.
 
+While the backend is short of space, a process that has readers *pauses*. It drops its messages, empties its
+log, and stores its head only to report a gap or a change of processes. It still reads, but its rounds count
+as failed, so the contents rely on nothing that the others should have sent.
+
 See docs/decisions/049-messages-between-processes.md.
 """
 
@@ -21,6 +25,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.groups.processes.logs import HEARTBEAT_NS, RETENTION_NS, LogReader, LogWriter
+from comity.node.groups.processes.quota import QuotaChecks, find_shortage
 from comity.node.groups.processes.rows import Log, MessageRows, Poll, Process
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
@@ -57,6 +62,9 @@ class Contents(Protocol):
     def discard(self, until_ns: int) -> None:
         """Discard what was queued up to a time, because it had no readers."""
 
+    def drop_messages(self) -> bool:
+        """Drop the queued messages, and return whether the next batch will report a gap."""
+
     def on_batch(self, sender: bytes, batch: bytes) -> None:
         """Handle the next batch of another process."""
 
@@ -81,7 +89,7 @@ class Exchange:
         self.others: dict[bytes, LogReader] = {}
         """The processes that may be running, by ID."""
         self.error = ""
-        """Why the last round has failed, or ""."""
+        """Why the last round has failed or paused, or ""."""
         self.is_greeting = True
         self.has_ended = False
         self._url, self._rows = keys.options["url"], MessageRows(keys.space)
@@ -97,6 +105,9 @@ class Exchange:
         self._interval_ns = LONE_INTERVAL_NS
         """The time from the start of the last round to the next."""
         self._is_in_round = self._is_leaving = self._owes_state = self._has_started_over = False
+        self._quota = QuotaChecks()
+        self._told_of_gap: set[bytes] = set()
+        """The processes to which the log has shown a gap since its last batch."""
         self._timer = context.timers.register(TimerId.PROCESS_EXCHANGE, self._begin_round)
 
     def start(self) -> None:
@@ -147,7 +158,16 @@ class Exchange:
         self._timer.set(NEVER)
         self._is_in_round, self._began_ns, self._interval_ns = True, self.context.now_ns, LONE_INTERVAL_NS
         positions = {name: each.position for name, each in self._readers.items() if each.position is not None}
-        self._call(partial(self._rows.poll, self._writer.id, positions), self._on_polled)
+        poll = partial(self._rows.poll, self._writer.id, positions)
+        if self.others and self._quota.is_due(self._began_ns):
+            self._call(lambda engine: (find_shortage(engine), poll(engine)), self._on_checked)
+        else:
+            self._call(poll, self._on_polled)
+
+    def _on_checked(self, result: tuple[str, Poll]) -> None:
+        shortage, poll = result
+        self._quota.record(shortage, self.context.now_ns)
+        self._on_polled(poll)
 
     def _on_polled(self, poll: Poll) -> None:
         if not poll.abilities.transaction_rows:
@@ -167,12 +187,13 @@ class Exchange:
             self._continue_greeting()
         unused = [(name, log) for name, log in poll.logs.items() if self._is_unused(self._readers[name])]
         if not self.others:
+            self._quota = QuotaChecks()
             self.contents.discard(self._known_until_ns)
             if self._is_leaving:
                 self._remove([*unused, (writer.id, own)] if own else unused, is_last=True)
                 return
         if writer.pending is None:
-            self._prepare(poll)
+            (self._prepare_pause if self._quota.shortage else self._prepare)(poll)
         if writer.pending is None:
             self._remove(unused)
         else:
@@ -185,7 +206,7 @@ class Exchange:
         if self._writer.is_sending:
             self.contents.on_batch_lost()
         self._writer = LogWriter(self.context.random_bytes(ID_BYTES), self._writer.process)
-        self._readers, self.others, self._known_until_ns = {}, {}, 0
+        self._readers, self.others, self._known_until_ns, self._told_of_gap = {}, {}, 0, set()
         self.is_greeting, self._greeting_ends_ns, self._has_started_over = True, NEVER, True
         self._begin_round()
 
@@ -204,7 +225,7 @@ class Exchange:
             reader.exists = name in logs
             for batch in reader.read(logs[name].parts if reader.exists else {}):
                 if batch is None:
-                    self.report_gap("they were deleted before this process had read them")
+                    self.report_gap("they were dropped or deleted before this process had read them")
                 else:
                     self.contents.on_batch(name, batch)
                     self.hurry(POLL_INTERVAL_NS)
@@ -231,9 +252,20 @@ class Exchange:
         if self.others and writer.stored and not writer.is_sending:
             batch = contents.take_batch(self._known_until_ns, with_state=self._owes_state)
             writer.add(batch, poll.abilities.value_bytes)
-            self._owes_state = False
+            self._owes_state, self._told_of_gap = False, set()
         leaves = self._is_leaving and not (writer.is_sending or contents.has_messages)
-        writer.prepare(self._clock_ns, poll.logs, is_alone=not self.others, leaves=leaves)
+        writer.prepare(self._clock_ns, poll.logs, is_quiet=not self.others, leaves=leaves)
+        if writer.pending and writer.pending.part:
+            self._quota.unchecked_bytes += len(writer.pending.part.data)
+
+    def _prepare_pause(self, poll: Poll) -> None:
+        """Report the first loss at once. The next batch or the goodbye reports all later ones."""
+        if self._writer.is_sending:
+            self.contents.on_batch_lost()
+        has_lost = self.contents.drop_messages() or self._writer.is_sending
+        if skips := has_lost and (self._is_leaving or not self._told_of_gap.issuperset(self.others)):
+            self._told_of_gap = set(self.others)
+        self._writer.prepare(self._clock_ns, poll.logs, is_quiet=True, leaves=self._is_leaving, skips=skips)
 
     def _on_appended(self, unused: list[tuple[bytes, Log]], has_succeeded: bool) -> None:
         if has_succeeded:
@@ -248,11 +280,14 @@ class Exchange:
 
     def _end_round(self, is_last: bool) -> None:
         now_ns, writer = self.context.now_ns, self._writer
+        self.has_ended = is_last or (writer.stored is not None and writer.stored.has_left)
+        if self._quota.shortage:
+            self._retry_later(self._quota.shortage)
+            return
         self._clock_ns += min(now_ns - self._ended_ns, HEARTBEAT_NS)
         if self.error:
             self.context.log_event("messages are shared again")
         self._is_in_round, self._ended_ns, self.error = False, now_ns, ""
-        self.has_ended = is_last or (writer.stored is not None and writer.stored.has_left)
         self.contents.on_round_ended()
         if writer.is_sending or self._is_leaving:
             self.hurry(0)
@@ -264,10 +299,13 @@ class Exchange:
             self.hurry(IDLE_INTERVAL_NS if self.others else LONE_INTERVAL_NS)
 
     def _on_failed(self, error: EngineError) -> None:
-        if not self.error:
-            self.context.log_event("messages are not shared", reason=str(error))
-        self._is_in_round, self.error = False, str(error) or type(error).__name__
         self.has_ended = self._is_leaving and not (self._writer.is_sending or self.contents.has_messages)
+        self._retry_later(str(error) or type(error).__name__)
+
+    def _retry_later(self, reason: str) -> None:
+        if not self.error:
+            self.context.log_event("messages are not shared", reason=reason)
+        self._is_in_round, self.error = False, reason
         self.contents.on_round_ended()
         if not self.has_ended:
             self._timer.set(self.context.now_ns + RETRY_NS)

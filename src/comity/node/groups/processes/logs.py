@@ -56,16 +56,22 @@ class LogWriter:
         for at in range(0, len(batch), size):
             self._unsent.append(Part(at == 0, at + size >= len(batch), batch[at : at + size]))
 
-    def prepare(self, now_ns: int, readers: Collection[bytes], *, is_alone: bool, leaves: bool) -> None:
-        """Set `pending` if there is anything to store or to delete, or a heartbeat is due."""
+    def prepare(
+        self, now_ns: int, readers: Collection[bytes], *, is_quiet: bool, leaves: bool, skips: bool = False
+    ) -> None:
+        """Set `pending` if there is anything to store or to delete, or a heartbeat is due.
+
+        A log that `is_quiet` keeps no parts and has no heartbeat. With `skips`, it shows its readers a gap.
+        """
         assert self.pending is None
+        assert is_quiet or not skips
         last = self.stored or Head(self.process, 0, 0, {}, 0, has_left=False)
-        if is_alone:
+        if is_quiet:
             self._unsent.clear()
-        is_due = bool(self._kept) if is_alone else now_ns - self._written_ns >= HEARTBEAT_NS
+        is_due = bool(self._kept) if is_quiet else now_ns - self._written_ns >= HEARTBEAT_NS
         starts = {reader: last.readers.get(reader, last.end) for reader in readers}
         has_changed = (starts, self.gaps, leaves) != (last.readers, last.gaps, last.has_left)
-        if not (self.stored is None or self._unsent or is_due or has_changed):
+        if not (self.stored is None or self._unsent or is_due or has_changed or skips):
             return
         kept, end = self._kept, last.end
         first, part = end - len(kept), self._unsent.popleft() if self._unsent else None
@@ -73,9 +79,9 @@ class LogWriter:
             kept.append(_StoredPart(now_ns, len(part.data)))
             self._kept_bytes, end = self._kept_bytes + len(part.data), end + 1
         oldest_ns = now_ns - RETENTION_NS
-        while kept and (is_alone or self._kept_bytes > MAX_LOG_BYTES or kept[0].written_ns < oldest_ns):
+        while kept and (is_quiet or self._kept_bytes > MAX_LOG_BYTES or kept[0].written_ns < oldest_ns):
             self._kept_bytes -= kept.popleft().size_bytes
-        head = Head(self.process, last.commits + 1, end, starts, self.gaps, leaves)
+        head = Head(self.process, last.commits + 1, end + 1 if skips else end, starts, self.gaps, leaves)
         self.pending, self._written_ns = Append(head, part, range(first, end - len(kept))), now_ns
 
     def on_stored(self) -> None:

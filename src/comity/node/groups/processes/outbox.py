@@ -61,6 +61,12 @@ class Outbox:
             self._pop()
             self.has_dropped = True
 
+    def drop_all(self) -> None:
+        """Drop every message."""
+        while self._queue:
+            self._pop()
+            self.has_dropped = True
+
     def take(self, until_ns: int) -> list[Message]:
         """Remove and return the oldest messages that were published up to a time, about one part's worth."""
         taken, rest_bytes = [], self.size_bytes - MAX_PART_BYTES

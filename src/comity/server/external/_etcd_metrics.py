@@ -1,0 +1,39 @@
+"""Reads gauges from the page /metrics, which etcd serves on its client port and which needs no login.
+
+gRPC has the quota only since 3.6.6, and some releases show even the size only to the root role.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+
+from comity.units import MIB
+
+QUOTA, IN_USE = "etcd_server_quota_backend_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"
+GAUGE = re.compile(rf"^({QUOTA}|{IN_USE}) (-?\d{{1,20}}(?:\.\d+)?(?:e\+\d\d)?)\n", re.MULTILINE)
+TIMEOUT_S, MAX_PAGE_BYTES = 1.0, 4 * MIB
+
+
+def read_gauges(address: str, secure: bool) -> dict[str, int]:
+    """Return those of `QUOTA` and `IN_USE` that a member shows, which is none after an error."""
+    try:
+        with closing(_connection(address, secure)) as connection:
+            connection.request("GET", "/metrics")
+            page = connection.getresponse().read(MAX_PAGE_BYTES).decode(errors="replace")
+    except (OSError, HTTPException):
+        return {}
+    return {name: int(float(value)) for name, value in GAUGE.findall(page)}
+
+
+def _connection(address: str, secure: bool) -> HTTPConnection:
+    if not secure:
+        return HTTPConnection(address, timeout=TIMEOUT_S)
+    context = ssl.create_default_context(cafile=os.environ.get("ETCDCTL_CACERT") or None)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Accept the certificates that gRPC accepts.
+    if certificate := os.environ.get("ETCDCTL_CERT"):
+        context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY") or None, password="")
+    return HTTPSConnection(address, timeout=TIMEOUT_S, context=context)
