@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -33,7 +33,9 @@ from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
+from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
+from comity.store.state.write_back_cache import UNDECODED
 from comity.store.types.elements import check_count
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.paged_string import as_string
@@ -142,9 +144,14 @@ def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
 def keys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """KEYS: list all keys that match a pattern."""
     ctx.charge_local_visits(ctx.keys)
-    found: Iterator[bytes] = (place[HASH_BYTES:] for place, _ in without_probe_keys(ctx.walk_unexpired()))
-    if args[1] != b"*":
-        found = filter(reporting_matcher(args[1], ctx.rows.report_progress), found)
+    matches, now_ms = reporting_matcher(args[1], ctx.rows.report_progress), ctx.now_ms
+    names = NameFilter(args[1], matches)
+    walk = ctx.walk() if args[1] == b"*" else ctx.walk_selected(0, 0, names)
+    found = (
+        place[HASH_BYTES:]
+        for place, cell in without_probe_keys(walk)
+        if not 0 < cell[2] <= now_ms and (names.is_exact or matches(place[HASH_BYTES:]))
+    )
     return array(encode_keys_within_limit(found, ctx.limits.answer_bytes))
 
 
@@ -203,13 +210,14 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     found: list[bytes] = []
     following, previous = 0, b""
     left = ctx.limits.answer_bytes
-    for seen, (place, cell) in enumerate(without_probe_keys(ctx.walk(options.cursor.position))):
+    is_wanted = None if options.pattern == b"*" else NameFilter(options.pattern, matches).select_one
+    for seen, (place, cell) in enumerate(without_probe_keys(ctx.walk(options.cursor.position, is_wanted))):
         if (seen >= count or left <= 0) and (bucket := _bucket_of(place)) != _bucket_of(previous):
             following = bucket
             break
         previous, key = place, place[HASH_BYTES:]
         left -= len(key)
-        if 0 < cell[2] <= ctx.now_ms or (type_name and type_name != type_of(cell[0])):
+        if cell is UNDECODED or 0 < cell[2] <= ctx.now_ms or (type_name and type_name != type_of(cell[0])):
             continue
         if matches(key):
             found.append(bulk(key))

@@ -45,6 +45,15 @@ def literal_suffix(pattern: bytes) -> bytes:
     return pattern[max(pattern.rfind(b"*"), pattern.rfind(b"?")) + 1 :]
 
 
+def longest_literal(pattern: bytes) -> bytes:
+    """Return bytes that every matching key contains. `matcher` rejects any other key without an error,
+    unless it is longer than `MAX_COMPARISONS`. That is why a pattern with a set gives only its prefix.
+    """
+    if b"[" in pattern or b"\\" in pattern:
+        return literal_prefix(pattern)
+    return max(pattern.replace(b"?", b"*").split(b"*"), key=len)
+
+
 def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is too long.
     The predicate raises it if a match would exceed `MAX_COMPARISONS`.

@@ -28,6 +28,11 @@ MAX_HEALTHY_READ_NS = 100 * MILLISECOND_NS
 _UNMEASURED = DiskSpeed()
 
 
+def next_slice_records(count: int, size_bytes: int) -> int:
+    """Return how many records a scan reads at once, after `count` of them had this size."""
+    return min(2 * count, MAX_SLICE_RECORDS) if size_bytes < MAX_SLICE_BYTES else max(1, count // 2)
+
+
 class RecordReader:
     """Reads one group's records, by their engine keys."""
 
@@ -133,7 +138,7 @@ class RecordReader:
             speed.observe(took_ns, len(found), size)
             if took_ns > SLOW_READ_NS + size:
                 self._report_wait(took_ns)
-            count = min(2 * count, MAX_SLICE_RECORDS) if size < MAX_SLICE_BYTES else max(1, count // 2)
+            count = next_slice_records(count, size)
             yield found
             began_ns = speed.clock_ns()
 

@@ -16,7 +16,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import cast
 
@@ -147,11 +147,11 @@ class RocksView:
         self._engine.view_was_scanned = True
         self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
         self._scan = self._engine.scan_iterator(self._open_iterator(), start, end)
-        return self._checked(self._scan)
+        return chain(self._scan, self._check_still_open())
 
-    def _checked(self, scan: Scan) -> Scan:
-        yield from scan
+    def _check_still_open(self) -> Scan:
         self._open_iterator()  # A scan that `close` has ended must not seem complete.
+        yield from ()
 
     def close(self) -> None:
         """Let RocksDB reclaim what only this view needed. A suspended scan fails when it resumes."""

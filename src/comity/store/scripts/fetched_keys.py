@@ -30,6 +30,8 @@ from comity.store.scripts.partial_rows import PartialRows
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
+from comity.store.state.name_filter import NameFilter
+from comity.store.state.write_back_cache import PlaceTest
 from comity.store.values.field_ttl import next_expiry_ms
 from comity.store.values.rows import LAST_ROW, ROW_BITS, ignore_progress
 from comity.store.values.value import KINDS, Value, new_value
@@ -210,7 +212,10 @@ class FetchedKeys(CommandContext):
         cell = b"" if kind is None else new_value(kind, self.rows), 0, 0
         self._shown = cell, [result.places for result in results]
 
-    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+    def walk_selected(self, start: int, end: int, names: NameFilter) -> Iterator[tuple[bytes, Cell]]:
+        return names.select_from(self.walk(start), end)
+
+    def walk(self, position: int = 0, is_wanted: PlaceTest | None = None) -> Iterator[tuple[bytes, Cell]]:
         """Yield the keys that were last passed to `show`."""
         (cell, lists), start = self._shown, position.to_bytes(HASH_BYTES, "big")
         rests = [map(places.__getitem__, range(bisect_left(places, start), len(places))) for places in lists]

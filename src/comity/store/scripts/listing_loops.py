@@ -16,8 +16,9 @@ from comity.store.compat.cursors import parse_cursor
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError, LimitError
 from comity.store.scripts.effects import Read
-from comity.store.scripts.listings import Listing, as_read, candidates, listing_of, selector, stamp_of
+from comity.store.scripts.listings import Listing, as_read, listing_of, selector, stamp_of
 from comity.store.state.context import CommandContext
+from comity.store.state.name_filter import NameFilter
 
 MIN_CHUNK_KEYS, MAX_CHUNK_KEYS = 16, 512
 """How many underlying keys are read at a time. The number doubles while a loop resumes where it ended."""
@@ -85,7 +86,7 @@ class _Chunk:
         if self._selection is None or self._selection[0] != query:
             try:
                 selects, cells = selector(listing), dict(self.entries)
-                named = candidates(listing.pattern or b"", [*cells])
+                named = NameFilter(listing.pattern or b"").select([*cells])
                 self._selection = query, [place for place in named if selects(place, cells[place])]
             except CommandError:
                 self._selection = query, None

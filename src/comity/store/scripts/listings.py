@@ -13,7 +13,6 @@ Comparing digests in two reads outside the log would miss a key that moves to an
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -24,11 +23,12 @@ from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
 from comity.store.compat.arguments import integer
-from comity.store.compat.glob import literal_suffix, matcher
+from comity.store.compat.glob import matcher
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext, KeySet
+from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key
 
 LIST_KEYS = b"COMITY.LIST"
@@ -113,20 +113,9 @@ def selector(listing: Listing) -> Callable[[bytes, Cell], bool]:
     return selects
 
 
-def candidates(pattern: bytes, places: list[bytes]) -> list[bytes]:
-    """Return the places that a `selector` with this pattern may accept or fail on, judged by their names."""
-    matches = matcher(pattern)
-    if suffix := literal_suffix(pattern):  # `matches` rejects the others too, but several times more slowly.
-        places = [place for place in places if place.endswith(suffix)]
-    try:
-        return [place for place in places if matches(place[HASH_BYTES:])]
-    except CommandError:
-        return places
-
-
 def _places(ctx: CommandContext, listing: Listing) -> Iterator[bytes]:
     selects = selector(listing)
-    walk = ctx.walk_selected(listing.start, listing.end, partial(candidates, listing.pattern or b""))
+    walk = ctx.walk_selected(listing.start, listing.end, NameFilter(listing.pattern or b""))
     return (place for place, cell in walk if selects(place, cell))
 
 

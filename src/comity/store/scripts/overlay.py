@@ -30,6 +30,8 @@ from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.scripts.variables import Undo
 from comity.store.search.replica import indexing_visits
 from comity.store.state.context import CommandContext, KeySet
+from comity.store.state.name_filter import NameFilter
+from comity.store.state.write_back_cache import PlaceTest
 from comity.store.values.node import Node
 from comity.store.values.rows import STEPS_PER_REPORT, Rows
 
@@ -357,7 +359,10 @@ class Overlay(CommandContext):
     def prefetch(self, keys: Sequence[bytes], min_count: int = 2) -> None:
         """Do nothing, because reads go through the underlying state's cache."""
 
-    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+    def walk_selected(self, start: int, end: int, names: NameFilter) -> Iterator[tuple[bytes, Cell]]:
+        return names.select_from(self.walk(start), end)
+
+    def walk(self, position: int = 0, is_wanted: PlaceTest | None = None) -> Iterator[tuple[bytes, Cell]]:
         """Yield the overlay's keys merged with the underlying ones."""
         below = None if self.all_keys_deleted else self.underlying
         return self._listing_loop().walk(self.dirty, below, position, self.end_slice)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from operator import add
 
@@ -74,6 +74,19 @@ class CreatedKeys:
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
         return chain.from_iterable(self._sorted_buckets_from(start))
+
+    def selected(
+        self, start: bytes, end: bytes, select: Callable[[list[bytes], int], list[bytes]]
+    ) -> Iterator[bytes]:
+        """Like `hashed_keys_from`, up to `end`, but hash and sort only what `select` keeps of each list. Its
+        second argument is the offset of the names.
+        """
+        for number in range(start[0], end[0] + 1):
+            if number in self._unsorted or number in self._sorted:
+                keys = select(self._unsorted.get(number, []), 0)
+                part = select(self._sorted.get(number, []), layout.HASH_BYTES)
+                part += map(add, map(xxh3_64_digest, keys), keys)
+                yield from sorted([place for place in part if start <= place < end])
 
     def _sorted_buckets_from(self, start: bytes) -> Iterator[list[bytes]]:
         for number in range(start[0], 256):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from comity.store.engines import EngineView
 from comity.store.engines.layout import ABSENT, Cell, cell_key
 from comity.store.engines.memory import MemoryEngine
-from comity.store.engines.reader import MAX_SLICE_BYTES, MAX_SLICE_RECORDS
+from comity.store.engines.reader import next_slice_records
 from comity.store.state.context import CommandContext, KeySet
 from comity.store.values.records import decode_cell
 from comity.store.values.rows import RowsView
@@ -78,14 +79,9 @@ class KeysView(CommandContext):
         return self._scanned.scan(start, end)
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
-        found, size = [], 0
-        for record in self._scanned.scan(start, end):
-            found.append(record)
-            size += len(record[1])
-            if len(found) >= MAX_SLICE_RECORDS or size >= MAX_SLICE_BYTES:
-                yield found
-                found, size = [], 0
-        if found:
+        records, count = self._scanned.scan(start, end), 1
+        while found := list(islice(records, count)):
+            count = next_slice_records(count, sum([len(record) for _, record in found]))
             yield found
 
     def close(self) -> None:

@@ -8,9 +8,9 @@ stale copy in hot or cold, so a write updates only one dict.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import chain, filterfalse, groupby, islice, takewhile
+from itertools import chain, filterfalse, groupby, islice
 from operator import itemgetter, lt
 from typing import Any
 
@@ -24,8 +24,9 @@ from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.created_keys import CreatedKeys
 from comity.store.state.key_filter import KeyFilter
+from comity.store.state.name_filter import NameFilter
 from comity.store.values.records import decode_cell, encode_cell
-from comity.store.values.rows import STEPS_PER_REPORT, Rows
+from comity.store.values.rows import Rows
 
 LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
@@ -35,6 +36,11 @@ MAX_PREFETCHED_KEYS = 250_000
 """More keys would not stay in the cache, and loading them together takes about 200 bytes for each."""
 
 ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
+
+UNDECODED: Cell = (b"", -1, 0)
+"""Stands for a record that a walk was told not to decode."""
+PlaceTest = Callable[[bytes], object]
+"""A predicate on (key hash + key)."""
 
 
 class WriteBackCache:
@@ -305,19 +311,26 @@ class WriteBackCache:
 
     # -- all keys, in the order of xxh3_64(key), then key
 
-    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+    def walk(self, position: int = 0, is_wanted: PlaceTest | None = None) -> Iterator[tuple[bytes, Cell]]:
         """Yield (key hash + key, record of the key) for all keys from the hash `position` on, including
-        expired ones.
+        expired ones. If `is_wanted` rejects the former, the record may be `UNDECODED`.
 
         No key may be written during the iteration.
         """
         start = position.to_bytes(8, "big")
-        above = self._unflushed_hashed_keys(start)
-        place = next(above, None)
-        family = self.family
-        skip = len(family)
+        stored = self.scan_engine(self.family + start, layout.prefix_end(self.family))
+        return self._merge(stored, self._unflushed_hashed_keys(start), is_wanted)
+
+    def _merge(
+        self,
+        stored: Iterable[tuple[bytes, bytes]],
+        above: Iterator[bytes],
+        is_wanted: PlaceTest | None = None,
+    ) -> Iterator[tuple[bytes, Cell]]:
+        """Yield the current cells of the engine's records and of the created keys `above`."""
+        place, skip = next(above, None), len(self.family)
         has_unflushed, step = bool(self.dirty or self.flushing), self.rows.step
-        for engine_key, value in self.scan_engine(family + start, layout.prefix_end(family)):
+        for engine_key, value in stored:
             step()
             below = engine_key[skip:]
             while place is not None and place < below:
@@ -332,7 +345,7 @@ class WriteBackCache:
                 place = next(above, None)
             cell = self._unflushed_cell(below[8:]) if has_unflushed else None
             if cell is None:
-                cell = decode_cell(value, self.rows)
+                cell = decode_cell(value, self.rows) if is_wanted is None or is_wanted(below) else UNDECODED
             if cell[0] is not None:
                 yield below, cell
         while place is not None:
@@ -344,39 +357,29 @@ class WriteBackCache:
                 self.created_keys.discard(place)
             place = next(above, None)
 
-    def walk_selected(
-        self, start: int, end: int, select: Callable[[list[bytes]], list[bytes]]
-    ) -> Iterator[tuple[bytes, Cell]]:
-        """Like `walk`, up to the hash `end` unless that is 0, for the keys that `select` keeps of each list
-        of (key hash + key). It is several times faster, because it decodes no other records.
+    def walk_selected(self, start: int, end: int, names: NameFilter) -> Iterator[tuple[bytes, Cell]]:
+        """Like `walk`, up to the hash `end` unless that is 0, for the keys that `names` keeps. It is several
+        times faster, because it decodes no other records.
         """
         family, first = self.family, start.to_bytes(layout.HASH_BYTES, "big")
-        last, skip = end.to_bytes(layout.HASH_BYTES, "big"), len(family)
+        last = end.to_bytes(layout.HASH_BYTES, "big") if end else ABOVE_ALL_HASHES
 
-        def kept(places: list[bytes]) -> list[bytes]:
-            self.rows.step_many(len(places))
-            return select(places)
+        def select(items: Collection[bytes], name_at: int) -> list[bytes]:
+            kept = names.select(items, name_at)
+            self.rows.step_many(len(items) - len(kept))  # `_merge` counts the others.
+            return kept
 
-        def stored() -> Iterator[tuple[bytes, bytes]]:
-            limit = family + last if end else layout.prefix_end(family)
-            for found in self.scan_engine_slices(family + first, limit):
-                if places := kept([engine_key[skip:] for engine_key, _ in found]):
-                    records = dict(found)
-                    yield from [(place, records[family + place]) for place in places]
+        def stored(found: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+            kept = select([engine_key for engine_key, _ in found], len(family) + layout.HASH_BYTES)
+            if len(kept) == len(found):
+                return found
+            records = dict(found) if kept else {}
+            return [(engine_key, records[engine_key]) for engine_key in kept]
 
-        def created() -> Iterator[tuple[bytes, bytes]]:
-            places = self._unflushed_hashed_keys(first)
-            places = takewhile(last.__gt__, places) if end else places
-            while part := list(islice(places, 1 + STEPS_PER_REPORT)):
-                yield from [(place, b"") for place in kept(part)]
-
-        previous = b""
-        for place, record in merge(stored(), created(), key=itemgetter(0)):  # `stored` wins a tie.
-            if place != previous:
-                previous, cell = place, self._unflushed_cell(place[layout.HASH_BYTES :])
-                cell = cell or (decode_cell(record, self.rows) if record else ABSENT)
-                if cell[0] is not None:
-                    yield place, cell
+        slices = self.scan_engine_slices(family + first, family + last if end else layout.prefix_end(family))
+        created = [each.selected(first, last, select) for each in (self.created_keys, self.flushing_created)]
+        places = map(itemgetter(0), groupby(merge(*created)))
+        return self._merge(chain.from_iterable(map(stored, slices)), places)
 
     def walk_records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush.

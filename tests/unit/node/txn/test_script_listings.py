@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from cProfile import Profile
-from functools import partial
 from itertools import product
 from random import Random
 
@@ -19,8 +18,9 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts import listings
 from comity.store.scripts.effects import are_current
-from comity.store.scripts.listings import Listing, candidates, decode_listed_keys, encode_list_keys
+from comity.store.scripts.listings import Listing, decode_listed_keys, encode_list_keys
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
+from comity.store.state.name_filter import NameFilter
 from comity.store.state.view import KeysView
 
 SCAN_ALL = """(function()
@@ -220,20 +220,20 @@ def test_selective_walk_finds_what_a_whole_walk_does(seed):
             for place, cell in source.walk(start)
             if place[8:9] == b"1" and not 0 < limit <= int.from_bytes(place[:8], "big")
         ]
-        assert [*source.walk_selected(start, limit, partial(candidates, b"1*"))] == expected
+        assert [*source.walk_selected(start, limit, NameFilter(b"1*"))] == expected
 
 
 def test_candidates_are_the_keys_that_match():
     keys = [bytes(key) for size in range(4) for key in product(b"ab]", repeat=size)]
     places = [b"a" * 8 + key for key in keys]
     for pattern in [bytes(each) for size in range(4) for each in product(b"ab*?[]\\", repeat=size)]:
-        assert candidates(pattern, places) == [place for place in places if matcher(pattern)(place[8:])]
+        assert NameFilter(pattern).select(places) == [each for each in places if matcher(pattern)(each[8:])]
 
 
 def test_candidates_include_a_key_that_is_too_long_to_compare(monkeypatch):
     monkeypatch.setattr("comity.store.compat.glob.MAX_COMPARISONS", 20)
     long = bytes(8) + b"x" * 30 + b"-too-long"
-    assert candidates(b"*y*-too-long", [bytes(8) + b"other", long]) == [long]
+    assert NameFilter(b"*y*-too-long").select([bytes(8) + b"other", long]) == [long]
 
 
 @pytest.mark.parametrize("command", [[b"KEYS", b"1*"], [b"SCAN", b"0", b"MATCH", b"1*", b"COUNT", b"9999"]])

@@ -49,6 +49,8 @@ from comity.store.scripts.overlay import speculate
 from comity.store.sessions.client_sessions import ClientRow, SessionTable, encode_record
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import Deletions
+from comity.store.state.name_filter import NameFilter
+from comity.store.state.write_back_cache import PlaceTest
 from comity.store.types.streams.read_options import option_value
 from comity.store.types.streams.state import last_seen_ms
 from comity.store.values.balance import fits
@@ -383,7 +385,7 @@ class Draft(RegisterContext):
 
     # -- all keys
 
-    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+    def walk(self, position: int = 0, is_wanted: PlaceTest | None = None) -> Iterator[tuple[bytes, Cell]]:
         if self.listed is None:
             self.snapshot.wanted_ranges[ALL_VALUES], self.lacks_rows = None, True
             return
@@ -404,12 +406,8 @@ class Draft(RegisterContext):
         """Whether the changes may depend on which keys exist. DBSIZE does not walk if none is left."""
         return self.listed is not None and (self._has_walked or len(self.listed) <= len(self.dirty))
 
-    def walk_selected(
-        self, start: int, end: int, select: Callable[[list[bytes]], list[bytes]]
-    ) -> Iterator[tuple[bytes, Cell]]:
-        last = end.to_bytes(HASH_BYTES)
-        cells = {place: cell for place, cell in self.walk(start) if not end or place < last}
-        return ((place, cells[place]) for place in select(list(cells)))
+    def walk_selected(self, start: int, end: int, names: NameFilter) -> Iterator[tuple[bytes, Cell]]:
+        return names.select_from(self.walk(start), end)
 
     def key_set(self) -> None:
         """Return None, because only a listing shows which keys exist."""
