@@ -229,7 +229,8 @@ def read_frames(
     def take(at: int, size: int) -> bytes:
         nonlocal start, data
         if at + size > start + len(data):
-            start, data = at, read(name, at, max(size, VERIFY_BYTES))
+            rest = data[at - start :]
+            start, data = at, rest + read(name, at + len(rest), max(size - len(rest), VERIFY_BYTES))
         return data[at - start : at - start + size]
 
     while True:

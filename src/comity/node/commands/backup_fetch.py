@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from comity.node.groups.log.old_entries import OldEntries, oldest_index, read_entries
+from comity.node.groups.log.old_entries import OldEntries, oldest_index, place_in_wal, read_entries
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, BackupBuffer, Tail
@@ -31,7 +31,8 @@ class LogFetch:
 
     def __init__(self, request: Fetch, router: KeyRouter, buffer: BackupBuffer, max_bytes: int) -> None:
         self.found: Fetched = {}
-        self._unread: dict[int, tuple[LogReplica, Position, int]] = {}
+        self._router = router
+        self._unread: list[tuple[LogReplica, Position, int]] = []
         for number, (position, last) in request.wanted.items():
             group = router.replicas.get(number)
             if not isinstance(group, LogReplica) or group.installing_snapshot:
@@ -40,8 +41,7 @@ class LogFetch:
             # A reader that has nothing yet is better served by a snapshot than by the whole log.
             if position != (0, 0) and oldest_index(group) <= position[1] < tail.base[1]:
                 self.found[number] = []
-                if len(self._unread) < MAX_OLD_LOGS:
-                    self._unread[number] = group, position, last
+                self._unread.append((group, position, last))
             else:
                 entries = self.found[number] = tail.entries_after(position, last, max_bytes)
                 max_bytes -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries or ()])
@@ -55,17 +55,30 @@ class LogFetch:
         return bool(self._unread) and self._bytes_left > 0
 
     def read_old_entries(self, answer: Callable[[Fetched], None]) -> None:
-        """Read the entries that precede the buffer, and pass the whole reply to `answer`."""
-        share_bytes = max(1, self._bytes_left // len(self._unread))
-        for number, (group, position, last) in list(self._unread.items()):
-            max_bytes = share_bytes if last > position[1] + 1 else 1
-            read_entries(group.jobs, group, position[1], max_bytes, partial(self._on_read, number, answer))
+        """Read the entries that precede the buffer, and pass the whole reply to `answer`.
 
-    def _on_read(self, number: int, answer: Callable[[Fetched], None], old: OldEntries | None) -> None:
-        _, (term, _), last = self._unread.pop(number)
+        The logs that are furthest behind in the WAL come first, and may fill the reply. That keeps all of
+        them close enough together to share one pass over the segments.
+        """
+        self._unread.sort(key=lambda each: place_in_wal(each[0], each[1][1]))
+        del self._unread[MAX_OLD_LOGS:]
+        self._read_next(answer)
+
+    def _read_next(self, answer: Callable[[Fetched], None]) -> None:
+        while self.needs_old_entries:
+            group, (term, after), last = self._unread.pop(0)
+            if self._router.replicas.get(group.number) is group:  # It may have left during an earlier read.
+                done = partial(self._on_read, group.number, term, last, answer)
+                read_entries(group.jobs, group, after, self._bytes_left if last > after + 1 else 1, done)
+                return
+        answer(self.found)
+
+    def _on_read(
+        self, number: int, term: int, last: int, answer: Callable[[Fetched], None], old: OldEntries | None
+    ) -> None:
         if old is None or term not in (ANY_TERM, old.previous_term):
             self.found[number] = None
         else:
-            self.found[number] = [entry for entry in old.entries if entry.index <= last]
-        if not self._unread:
-            answer(self.found)
+            entries = self.found[number] = [entry for entry in old.entries if entry.index <= last]
+            self._bytes_left -= sum([len(entry.payload) + ENTRY_BYTES for entry in entries])
+        self._read_next(answer)

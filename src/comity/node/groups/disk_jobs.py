@@ -26,6 +26,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Job
 from comity.node.storage.health import DiskHealth
+from comity.node.storage.segment_cache import SegmentCache
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.replica.logged import LoggedCore
@@ -63,6 +64,8 @@ MAX_JOINED_JOBS = 16
 """How many jobs for snapshot chunks may run as one. Each waits for a turn, which is long on a busy node."""
 READ_BURST_NS = 100_000_000
 """For how long snapshot reads may save up their rate."""
+SEGMENT_CACHE_NS = 10_000_000_000
+"""For how long the segments that were read stay in memory after the last scan has begun."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -107,6 +110,8 @@ class StorageJobs:
     """Whether the engine cannot write because the disk is full."""
     needs_tick: bool = False
     """Whether the event loop must call `tick` after the groups have run."""
+    _segment_cache: SegmentCache | None = None
+    _segment_cache_until_ns: int = NEVER
     _last_job_id: int = 0
     _queued_jobs: deque[_QueuedJob] = field(default_factory=deque)
     _paced_reads: deque[tuple[_QueuedJob, int]] = field(default_factory=deque)
@@ -375,6 +380,8 @@ class StorageJobs:
         """Start a flush, a sync or a paced snapshot read that is due, and report a stalled engine to
         `DiskHealth`.
         """
+        if self.context.now_ns >= self._segment_cache_until_ns:
+            self._segment_cache, self._segment_cache_until_ns = None, NEVER
         self._start_due_jobs()
         self.needs_tick = bool(self._write_error)
         bounds = self.context.bounds
@@ -457,10 +464,10 @@ class StorageJobs:
         return sum(group.machine.dirty_bytes() for group in self.replicas.values())
 
     def deadline_ns(self) -> int:
-        """Return the time at which a flush, a retry or a paced snapshot read is due."""
+        """Return when a flush, a retry, a paced snapshot read or the end of the segment cache is due."""
         if self._queued_jobs and self._running is None:
             return self._retry_at_ns
-        due_ns = NEVER if self._flushing else self._flush_due_ns
+        due_ns = min(NEVER if self._flushing else self._flush_due_ns, self._segment_cache_until_ns)
         return min(due_ns, self._next_paced_read_ns) if self._paced_reads else due_ns
 
     def _flush(self, sync: bool) -> None:
@@ -555,6 +562,13 @@ class StorageJobs:
         is_allowed = self.context.format >= WITH_BACKLOG and not self.disk.write_rejection_reason
         max_bytes = self.context.bounds.backlog_bytes if is_allowed else 0
         return max_bytes, self.free_disk_bytes() + (self.wal.kept.size_bytes if self.wal.kept else 0)
+
+    def segment_cache(self) -> SegmentCache:
+        """Return the cache for a scan of the WAL's segments that begins now."""
+        self._segment_cache = self._segment_cache or SegmentCache(self.wal)
+        self._segment_cache_until_ns = self.context.now_ns + SEGMENT_CACHE_NS
+        self._reschedule()
+        return self._segment_cache
 
     def limit_segments(self) -> None:
         """Update the limits of the kept segments. `trim_segments` and the WAL's next removal apply them."""

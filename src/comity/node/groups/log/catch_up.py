@@ -50,7 +50,7 @@ def _scan_segments(
     if (run := backlog.run_after(after)) is None:
         jobs.add("backlog", lambda: None, lambda: done(None))
         return
-    scan = SegmentScan(jobs.wal, group.number, backlog, run, after, max_bytes)
+    scan = SegmentScan(jobs.segment_cache(), group.number, backlog, run, after, max_bytes)
 
     def then() -> None:
         if scan.page.entries:

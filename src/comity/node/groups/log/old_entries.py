@@ -8,9 +8,11 @@ from typing import NamedTuple
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.catch_up import read_page
+from comity.node.groups.log.segment_scan import scan_start
 from comity.replica import Committed
 from comity.replica.logged.core import LoggedCore
 from comity.replica.logged.log import Log
+from comity.replica.logged.segment_backlog import SegmentBacklog
 
 
 class OldEntries(NamedTuple):
@@ -25,6 +27,14 @@ def oldest_index(group: LogReplicaBase) -> int:
     return (
         group.core.followers.backlog.oldest if isinstance(group.core, LoggedCore) else group.machine.applied
     )
+
+
+def place_in_wal(group: LogReplicaBase, after: int) -> int:
+    """Return the WAL frame at which `read_entries` would start to search, or 0 if it need not."""
+    backlog = group.backlog
+    if isinstance(backlog, SegmentBacklog) and after < backlog.log.base and (run := backlog.run_after(after)):
+        return scan_start(backlog, run, after).sequence
+    return 0
 
 
 def read_entries(
