@@ -387,6 +387,7 @@ class Components:
             lambda: control.catalogue.libraries,
             self.long_scripts,
             lease,
+            order,
         )
         fetcher = FetchedKeysExecutor(
             *stage,

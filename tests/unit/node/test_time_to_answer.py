@@ -6,6 +6,7 @@ Clients of every node send generated commands before and during a fault, each on
 from __future__ import annotations
 
 import random
+import re
 from dataclasses import dataclass, field
 from itertools import permutations, product
 
@@ -89,8 +90,8 @@ class Caller:
     parser: ReplyParser = field(default_factory=ReplyParser)
 
 
-def late_requests(keyspace, fault, seed, deadline_ms=DEADLINE_MS, patience_ms=PATIENCE_MS):
-    """Return the requests whose client has waited `patience_ms` for a reply."""
+def late_requests(keyspace, fault, seed, deadline_ms=DEADLINE_MS):
+    """Return the requests whose client has waited `PATIENCE_MS` for a reply."""
     cluster, stream = Faulty(*KEYSPACES[keyspace], deadline_ms), random.Random(seed)
     callers, late = [], []
     for now_ms in range(0, SENDING_MS + 3 * PATIENCE_MS, STEP_MS):
@@ -109,7 +110,7 @@ def late_requests(keyspace, fault, seed, deadline_ms=DEADLINE_MS, patience_ms=PA
         late += [
             f"{each.text!r} at node {each.node} after {each.since_ms} ms"
             for each in callers
-            if now_ms + STEP_MS == each.since_ms + patience_ms
+            if now_ms + STEP_MS == each.since_ms + PATIENCE_MS
         ]
         if now_ms >= SENDING_MS and not callers:
             return late
@@ -117,7 +118,7 @@ def late_requests(keyspace, fault, seed, deadline_ms=DEADLINE_MS, patience_ms=PA
 
 
 def situations():
-    faults = [fault for fault in FAULTS if fault not in ("hung backend", "replicas apart")]
+    faults = [fault for fault in FAULTS if fault != "hung backend"]
     return [*product(KEYSPACES, faults), ("backend", "hung backend")]
 
 
@@ -126,12 +127,28 @@ def test_every_reply_arrives_before_a_default_client_gives_up(keyspace, fault):
     assert late_requests(keyspace, fault, seed=1) == []
 
 
-@pytest.mark.parametrize("keyspace", ["shards", "chain"])
-def test_failover_during_an_outage_of_other_shards_adds_at_most_one_deadline(keyspace):
-    """Node 4 reaches all others, so some groups recover. Their progress restarts the deadlines of
-    transactions and of commands that wait for locks, and a command whose replica is replaced starts again.
-    """
-    assert late_requests(keyspace, "replicas apart", seed=1, patience_ms=2 * PATIENCE_MS) == []
+@pytest.mark.parametrize("text", [each for each in REQUESTS if not re.search("WATCH|counter|PUBLISH", each)])
+def test_command_that_waits_for_a_lock_and_then_for_a_majority_has_one_deadline(text):
+    cluster = Faulty(*KEYSPACES["shards"], DEADLINE_MS)
+    node = cluster.leader()
+    locked, other = (cluster.hosts[node].router.tables[0].route_key(cluster.keys[at].encode()) for at in "ab")
+    cluster.withholds = lambda _, __, group, *rest: group == other.number
+    cluster.worker(node, "MSET {a} 0 {b} 0")
+    cluster.run(100)
+    number, commands = cluster.connect(node), text.format(**cluster.keys).split(";")
+    cluster.send(node, number, *[tuple(command.split()) for command in commands])
+    cluster.run(600)
+    assert locked.has_locks
+    withheld, cluster.withheld = cluster.withheld, []
+    cluster.withholds = lambda _, __, group, *rest: group == locked.number and not locked.has_locks
+    for sender, peer, envelope in withheld:
+        cluster.hosts[peer].set_time(cluster.now_ns, cluster.wall_ms)
+        cluster.hosts[peer].peer_input.on_frame(sender, [envelope])
+        cluster.turn(peer)
+    cluster.run(PATIENCE_MS - 600)
+    assert not locked.has_locks
+    replies = list(ReplyParser().feed(cluster.received(node, number)))
+    assert len(replies) == len(commands), replies
 
 
 def test_deadline_of_five_seconds_is_caught():
@@ -141,7 +158,5 @@ def test_deadline_of_five_seconds_is_caught():
 @pytest.mark.soak
 @pytest.mark.parametrize(("keyspace", "fault"), situations())
 def test_every_reply_arrives_in_time_with_further_seeds(keyspace, fault):
-    # Here too a failover meets an outage: node 4 moves to another replica, and the metadata group is down.
-    patience_ms = 2 * PATIENCE_MS if (keyspace, fault) == ("backend", "hung followers") else PATIENCE_MS
     for seed in range(2, 8):
-        assert late_requests(keyspace, fault, seed, patience_ms=patience_ms) == [], seed
+        assert late_requests(keyspace, fault, seed) == [], seed

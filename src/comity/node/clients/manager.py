@@ -280,9 +280,11 @@ class ClientManager:
         """Make a connection wait for a command that the node answers itself, and return the request to pass
         to `deliver`. The slow log and traces show the command as `words`.
         """
-        connection.add_outstanding(LOG, NO_GROUP)
         info = self.command_index.by_name[words[0].upper()]
-        return ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [words], self.context.now_ns)
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [words], self.context.now_ns)
+        self.parked.add_wait(request)
+        connection.add_outstanding(LOG, NO_GROUP)
+        return request
 
     def push(self, connection: Connection, message: bytes) -> None:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""

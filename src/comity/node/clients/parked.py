@@ -6,9 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.clients.connection import Connection
+from comity.node.clients.late_requests import LateRequests
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.waits import PARKED, Waits
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import SHORT_WAIT_NS
 from comity.node.runtime.errors import PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -39,6 +41,7 @@ class ParkedClients:
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.retry_all)
+        self.late = LateRequests(self.context)
 
     def park(self, connection: Connection) -> None:
         """Suspend a connection until the next retry, or reject the command at the head of its queue if it has
@@ -60,12 +63,16 @@ class ParkedClients:
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
 
-    def keep_deadline(self, request: ClientRequest) -> None:
-        """Keep the deadline of a parked command through an attempt that may take longer than `MAX_GAP_NS`."""
-        connection = request.connection
-        if since_ns := self.parked_since_ns(connection):
-            end_ns = self.context.now_ns + self.context.bounds.request_deadline_ns
-            self._waiting[connection.number] = (connection, since_ns, end_ns, connection.answered_commands)
+    def keep_deadline(self, request: ClientRequest, heir: Connection | None = None) -> None:
+        """Pass what is left of a request's deadline on to the next attempt of its first command, which must
+        follow at once. That attempt is made by `heir`, or else by the same connection.
+        """
+        connection, now_ns = heir or request.connection, self.context.now_ns
+        if request.spent_ns or now_ns - request.arrived_ns >= SHORT_WAIT_NS:
+            started_ns = self.context.deadlines.started_ns(request.arrived_ns)
+            since_ns = started_ns if started_ns > request.arrived_ns else request.began_ns
+            self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
+            self.timer.advance(now_ns + 2 * MAX_GAP_NS)
 
     def parked_since_ns(self, connection: Connection) -> int:
         """Return when the connection's current command was first parked, or 0 if it never was."""
@@ -73,9 +80,13 @@ class ParkedClients:
         return since_ns if commands == connection.answered_commands else 0
 
     def add_wait(self, request: ClientRequest) -> None:
-        """Add to the latency of a new request the time for which its first command was parked."""
+        """Count the time that a new request's first command has waited toward its latency and deadline."""
         if self._waiting and (since_ns := self.parked_since_ns(request.connection)):
             request.earlier_ns = request.arrived_ns - since_ns
+            _, _, last_ns, _ = self._waiting[request.sender]
+            if request.arrived_ns - last_ns <= MAX_GAP_NS and not request.follows_others:
+                request.spent_ns = request.arrived_ns - self.context.deadlines.started_ns(since_ns)
+                self.late.add(request)
 
     def retry_all(self) -> None:
         """Let all parked connections retry."""

@@ -99,6 +99,13 @@ class ClientRequest(msgspec.Struct, eq=False):
     """Whether another node needs even an unrestricted user, for the audit records of a script."""
     is_retry: bool = False
     """Whether `Observers` has seen all the commands in an earlier request."""
+    spent_ns: int = 0
+    """The part of the deadline that has passed before `arrived_ns`, in earlier waits and attempts."""
+
+    @property
+    def began_ns(self) -> int:
+        """The time from which the deadline counts, unless work ahead of the request advances."""
+        return self.arrived_ns - self.spent_ns
 
     @property
     def trace(self) -> ActiveSpan | None:
@@ -257,7 +264,7 @@ class ClientRequest(msgspec.Struct, eq=False):
     def restart_deadline(self, now_ns: int) -> None:
         """Give the request a new deadline, without shortening its latency."""
         self.earlier_ns += now_ns - self.arrived_ns
-        self.arrived_ns = now_ns
+        self.arrived_ns, self.spent_ns = now_ns, 0
 
     def await_round(self, group_id: int) -> None:
         """Like `begin`, for reads that later ones may join until `seal_reads`."""

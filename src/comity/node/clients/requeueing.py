@@ -73,6 +73,8 @@ class Requeueing:
                     self._clients.deliver([request], [MOVED] * request.count)
                     continue
             request.done = True
+            if id(connection) not in connections:
+                self._clients.parked.keep_deadline(request)
             connections[id(connection)] = connection
             commands.setdefault(id(connection), []).extend(request.commands)
         for key, connection in connections.items():
@@ -106,6 +108,7 @@ class Requeueing:
 
     def requeue_rest(self, request: ClientRequest, commands: list[list[bytes]], park: bool = False) -> None:
         """Call `requeue_commands` for the last commands of a request that has begun."""
+        self._clients.parked.keep_deadline(request)
         self.requeue_commands(request.connection, commands, park=park)
 
     def requeue_parts(self, connection: Connection, parts: list[list[bytes]]) -> None:
@@ -121,7 +124,7 @@ class Requeueing:
             self._clients.deliver_error([request], INDETERMINATE)
             return
         connection.mark_maybe_executed(commands)
-        self.requeue_commands(connection, commands, park=True)
+        self.requeue_rest(request, commands, park=True)
 
     def park(self, connection: Connection, args: list[bytes]) -> None:
         """Requeue a command that was dispatched but is not yet outstanding, and park its connection."""

@@ -107,7 +107,7 @@ class SwapCommand(Commands):
 
     def _on_finished(self, request: ClientRequest, name: str, reply: bytes) -> None:
         if reply in (HELD, resp.error(f"ERR {_MUST_WAIT}")):
-            self.clients.requeue_commands(request.connection, request.commands, park=True)
+            self.clients.requeue_rest(request, request.commands, park=True)
             return
         if reply == resp.OK and not dict(self.metadata.catalogue.swap_outcomes)[name]:
             reply = CANCELLED

@@ -17,6 +17,7 @@ from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import SteadyProgress
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
 from comity.security.rule_formats import rule_needing_upgrade
@@ -43,6 +44,7 @@ class AclLease:
         self.deadline_ns = NEVER
         """The time of the next renewal attempt, or of the next proposal of the initial users."""
         self._has_reported_withheld_users = False
+        self._progress = SteadyProgress(self.context, self.context.deadlines)
         self._request_id = 0
         self._requested_ns = 0
         """When the latest renewal was requested. Its lease counts from then."""
@@ -124,4 +126,4 @@ class AclLease:
             if self.context.now_ns < requested_ns + LEASE_NS:
                 self.access.renew_lease(requested_ns + LEASE_NS)
             else:  # It came too late, but the commands that wait for a later one are getting closer.
-                self.context.deadlines.on_progress(requested_ns)
+                self._progress.on_progress(requested_ns)

@@ -166,6 +166,7 @@ class CatalogueLease(Commands):
             if not is_waiting:
                 return
             is_waiting, reply = False, error
+            self.clients.parked.keep_deadline(request)
             if error is None or not is_required:
                 connection.finish()
                 if (reply := run()) is None:

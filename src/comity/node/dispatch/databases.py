@@ -174,9 +174,10 @@ class Databases(Commands):
 
         def done(error: bytes | None) -> None:
             if error is None:
+                self.clients.parked.keep_deadline(request)
                 then()
             elif error is HELD:
-                self.clients.requeue_commands(connection, request.commands, park=True)
+                self.clients.requeue_rest(request, request.commands, park=True)
             else:
                 if connection.multi.commands is not None:
                     connection.multi.discard()  # The command is its EXEC.

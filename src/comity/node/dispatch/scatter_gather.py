@@ -168,6 +168,7 @@ class ScatterGather(GroupHandle):
             if holds_parts:
                 hold_for(part.connection, request.connection)
             if part.local_read is None:
+                self.clients.parked.keep_deadline(request, part.connection)
                 part.connection.divert_output(partial(self._on_output, fan_out, part))
                 fan_out.unstarted_parts.append(part)
                 continue
@@ -550,7 +551,7 @@ class ScatterGather(GroupHandle):
             if set(replies) == {MOVED} or (
                 not writes and (MOVED in replies or queried != remaining_groups(self.router, request))
             ):
-                self.clients.requeue_commands(request.connection, request.commands, park=True)
+                self.clients.requeue_rest(request, request.commands, park=True)
                 return
             if set(replies) == {MOVED, resp.OK}:
                 emptied = [part.group for part in fan_out.parts if part.replies == [resp.OK]]

@@ -376,6 +376,9 @@ class ActiveGroup(GroupHandle):
         routed again. Their keys may have moved to another group.
         """
 
+    def give_up(self, request: ClientRequest) -> None:
+        """Time out a request before its turn, if it waits here; see `LateRequests`."""
+
     @abc.abstractmethod
     def fail_pending(self) -> None:
         """Fail all unanswered commands. Those that may have been executed are reported as indeterminate."""

@@ -635,6 +635,11 @@ class GroupProxy(RemoteGroup):
             self._recover_lost_requests()
             self._report_unwanted_reads()
 
+    def give_up(self, request: ClientRequest) -> None:
+        for number in [at for at, inflight in self.requests.items() if inflight.client_request is request]:
+            self.deadlines.on_timeout(affects_reads=True)
+            self._fail(number)
+
     def _report_unwanted_reads(self) -> None:
         """Tell the replicas which reads have lost their client. A read that runs for over a second extends
         the timeouts, so there is none to end otherwise.

@@ -2,6 +2,8 @@
 
 Work is ahead of a request if it was queued no later. So a request can wait in a long queue that moves. But
 it times out if its shard has stopped, or if it was lost while later requests succeed.
+
+A request that waits outside a group, or that has come from another queue, counts only `SteadyProgress`.
 """
 
 from __future__ import annotations
@@ -10,10 +12,12 @@ from bisect import bisect_left, bisect_right
 from typing import Protocol
 
 from comity.replica import NEVER
-from comity.units import MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 SHORT_WAIT_NS = 50 * MILLISECOND_NS
 """Work that took less than this is ignored, because it would postpone no deadline by more."""
+STEADY_NS = SECOND_NS
+"""A queue is slow if it keeps moving for this long, or for a quarter of a short deadline."""
 
 
 class Clock(Protocol):
@@ -29,12 +33,12 @@ class Clock(Protocol):
 class Deadlines:
     """The deadlines of the requests to one group, or of a node's requests that may involve several groups.
 
-    Progress in a group also counts for its `parent`, the deadlines of the node.
+    Steady progress in a group also counts for its `parent`, the deadlines of the node.
     """
 
     def __init__(self, clock: Clock, parent: Deadlines | None = None) -> None:
         self._clock = clock
-        self._parent = parent
+        self._parent = None if parent is None else SteadyProgress(clock, parent)
         self._queued_ns: list[int] = []
         """When each piece of work that has recently advanced was queued, in ascending order."""
         self._advanced_ns: list[int] = []
@@ -83,3 +87,26 @@ class Deadlines:
         """Return whether a request has just timed out, so that those behind it need not wait in turn."""
         since_ns = min(self.timed_out_ns, self._read_timed_out_ns) if for_reads else self.timed_out_ns
         return self._clock.now_ns - since_ns < self._clock.request_timeout_ns
+
+
+class SteadyProgress:
+    """Passes the progress of one queue on to the node's deadlines, once that queue has proved to be slow.
+
+    The end of a failover completes old work too, but all at once. If that counted, a request that also needs
+    a shard without a majority would outlast its client's timeout.
+    """
+
+    def __init__(self, clock: Clock, deadlines: Deadlines) -> None:
+        self._clock, self._deadlines = clock, deadlines
+        self._moving_since_ns = self._moved_ns = -NEVER
+
+    def on_progress(self, queued_ns: int) -> None:
+        """Like `Deadlines.on_progress`."""
+        now_ns = self._clock.now_ns
+        if now_ns - queued_ns < SHORT_WAIT_NS:
+            return
+        if queued_ns > self._moved_ns + SHORT_WAIT_NS:  # Nothing else has moved while this work waited.
+            self._moving_since_ns = now_ns
+        self._moved_ns = now_ns
+        if now_ns - self._moving_since_ns >= min(STEADY_NS, self._clock.request_timeout_ns // 4):
+            self._deadlines.on_progress(queued_ns)

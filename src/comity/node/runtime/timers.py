@@ -41,6 +41,7 @@ class TimerId(IntEnum):
     IDLE_CLIENTS = auto()
     RATE_LIMITS = auto()
     PARKED_CLIENTS = auto()
+    LATE_REQUESTS = auto()
     OUTAGE = auto()
     PACING = auto()
     INPUT_ROOM = auto()

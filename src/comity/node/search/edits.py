@@ -69,6 +69,6 @@ class Editor(Commands):
 
     def _deliver(self, request: ClientRequest, reply: bytes) -> None:
         if reply == HELD:
-            self.clients.requeue_commands(request.connection, request.commands, park=True)
+            self.clients.requeue_rest(request, request.commands, park=True)
         else:
             self.clients.deliver([request], [reply])

@@ -125,6 +125,8 @@ class Retries:
         """
         connection = txn.request.connection
         txn.discard_run()
+        if txn.is_given_up:
+            return
         if reason == MOVED and connection.proxied_group != NO_GROUP:
             self.order.return_to_sender(txn)
         elif reason in MISROUTED and txn.is_attempt:
@@ -216,7 +218,7 @@ class Retries:
         for txn in reversed([txn for txn in txns if not txn.is_pipelined]):
             txn.discard_run()
             txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
-            if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
+            if txn.conflicts >= MIN_ATTEMPTS and txn.request.began_ns <= late_ns:
                 self.order.send(txn, SCRIPT_CONTENTION_ERROR)
             elif txn.conflicts < MAX_TENTATIVE_CONFLICTS or not self.drops_pipeline(txn):
                 again.append(txn)
@@ -287,7 +289,7 @@ class Retries:
         return is_outdated
 
     def _is_late(self, txn: Transaction) -> bool:
-        return txn.request.connection.closed or txn.request.arrived_ns <= self.context.deadlines.late_ns()
+        return txn.request.connection.closed or txn.request.began_ns <= self.context.deadlines.late_ns()
 
     def time_out(self, txn: Transaction, is_prepared: bool) -> None:
         """Fail a transaction at its deadline. If it `is_prepared`, its groups may yet commit it."""
@@ -295,15 +297,23 @@ class Retries:
             unprepared = HELD if txn.is_attempt else CONTENTION_ERROR
             self.order.send(txn, INDETERMINATE if is_prepared else unprepared)
 
+    def give_up_on_replica(self, txn: Transaction, may_commit: bool) -> None:
+        """Answer a transaction that is still queued or in flight. It gets no further attempt."""
+        txn.is_given_up = True
+        self.order.send(txn, INDETERMINATE if may_commit else NO_QUORUM)
+
     def after_long_run(self, txn: Transaction) -> None:
         """Restart the deadline of a long script, which its run alone may have passed."""
         if txn.conflicts < MAX_LONG_RETRIES:
             txn.request.restart_deadline(self.context.now_ns)
 
     def start_over(self, txn: Transaction) -> None:
-        """Give a script that moves from its replica to fetched keys a new deadline and new attempts."""
+        """Give a script that moves from its replica to fetched keys new attempts."""
         before = txn.request
-        before.restart_deadline(self.context.now_ns)
+        if txn.is_long:
+            before.restart_deadline(self.context.now_ns)
+        before.done, now_ns = True, self.context.now_ns
         txn.request = self.order.open(before.connection, before.info, txn.command).request
-        txn.request.earlier_ns = before.earlier_ns
+        txn.request.earlier_ns = before.earlier_ns + now_ns - before.arrived_ns
+        txn.request.spent_ns = now_ns - self.context.deadlines.started_ns(before.began_ns)
         txn.conflicts, txn.is_long, txn.is_caught_up = 0, False, False

@@ -73,6 +73,8 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether this is one attempt of a blocking command, which makes its own retries."""
     is_long: bool = False
     """Whether the transaction has to run in slices; see `long_scripts`."""
+    is_given_up: bool = False
+    """On a replica: whether it was answered at its deadline, although it is still queued or in flight."""
     is_caught_up: bool = False
     """Whether this node has caught up with the metadata group since the command arrived."""
     unrecorded_flushes: Sequence[tuple[str, int, str]] = ()

@@ -166,6 +166,43 @@ def test_lookup_outlasts_a_short_outage_but_runs_nothing_for_a_client_that_has_l
     assert ask(first, ("GET", "n")) == [b"1"]
 
 
+WRITE = b"return redis.call('INCR', 'n')"
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        [evalsha(WRITE)],
+        [("MULTI",), ("INCR", "n"), evalsha(WRITE), ("EXEC",)],
+        [("MULTI",), ("INCR", "n"), evalsha(script(1)), ("EXEC",)],
+        [("SCRIPT", "EXISTS", sha(script(1))), ("INCR", "n")],
+        [("SCRIPT", "LOAD", WRITE), evalsha(WRITE)],
+        [*[("SCRIPT", "LOAD", script(number)) for number in range(3)], ("INCR", "n")],
+        [("MULTI",), *[("SCRIPT", "LOAD", script(number)) for number in range(3)], ("EXEC",)],
+    ],
+)
+def test_wait_for_a_script_counts_toward_the_deadline(world, commands):
+    first, second = world.start(2)
+    load(first, WRITE)
+    calls, answer = [], second.call_backend
+    second.call_backend = lambda *call: calls.append(call)
+    client = second.client(*commands)
+    world.run(1500)
+    for call in [calls.pop(0) for _ in calls[:]]:
+        second.host.set_time(second.now_ns, second.wall_ms)
+        answer(*call)
+        second.turn(1)
+    world.run(3300)
+    assert len(client.replies) == len(commands)
+
+
+def test_pipeline_of_loads_on_a_slow_backend_outlasts_the_deadline(world):
+    (process,) = world.start()
+    process.fault, texts = lambda: "slow", [*map(script, range(30))]
+    assert ask(process, *[("SCRIPT", "LOAD", text) for text in texts], ("INCR", "n"))[-1] == 1
+    assert stored(world) == {*texts}
+
+
 @pytest.mark.parametrize("kind", [POSTGRESQL, ETCD])
 def test_storage_is_bounded_and_keeps_the_latest_loaded_scripts(kind, monkeypatch):
     monkeypatch.setattr(script_rows, "MAX_SCRIPTS", 20)

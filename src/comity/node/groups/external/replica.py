@@ -142,7 +142,6 @@ class ExternalGroup(KeyedReplica):
 
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
-        self.clients.parked.keep_deadline(request)
         if request.commands[0][0] == COMMIT:
             self.describer.on_commit()
         if not request.validated:  # EXEC or WATCH, which the transaction's stages have checked.

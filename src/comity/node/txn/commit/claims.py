@@ -17,6 +17,7 @@ from comity.formats.versions import WITH_KEY_CLAIMS
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import SteadyProgress
 from comity.node.txn.retries import groups_to_hold
 from comity.node.txn.transaction import Transaction
 from comity.replica import NEVER
@@ -45,6 +46,9 @@ class Claims:
     _commits: int = 0
     _remote: dict[int, tuple[messages.KeyClaims, int]] = field(default_factory=dict)
     """Each peer's announcement that has any keys, with the end of its lease."""
+
+    def __post_init__(self) -> None:
+        self._progress = SteadyProgress(self.context, self.context.deadlines)
 
     def __contains__(self, txn: Transaction) -> bool:
         return txn in self._own
@@ -86,7 +90,7 @@ class Claims:
                 if any(before.timestamps.get(key, NEVER) <= txn.timestamp for key in keys)
             ]
             if behind:
-                self.context.deadlines.on_progress(min(behind))
+                self._progress.on_progress(min(behind))
         if theirs.timestamps:
             self._remote[peer] = theirs, self.context.now_ns + LEASE_NS + self.context.timeout_extension.ns
         self._clock = max(self._clock, theirs.clock)

@@ -161,7 +161,7 @@ class TxnCoordinator(Stage):
         batch_key: Hashable,
     ) -> QueuedTxn:
         on_timeout = partial(self.retries.time_out, txn, is_prepared=False)
-        queued = QueuedTxn(keys, txn.request.arrived_ns, begin, on_timeout, retry_ns, batch_key)
+        queued = QueuedTxn(keys, txn.request.began_ns, begin, on_timeout, retry_ns, batch_key)
         queued.timestamp = self.claims.timestamp_of(txn)
         queued.claimed_earlier = partial(self.claims.claimed_earlier, txn, keys)
         queued.on_locked = partial(self._claim_if_overdue, txn, keys)
@@ -638,7 +638,7 @@ class TxnCoordinator(Stage):
             late = [
                 txn
                 for txn in txns
-                if txn.request.arrived_ns <= late_ns and not txn.request.awaits_outcome(self.context)
+                if txn.request.began_ns <= late_ns and not txn.request.awaits_outcome(self.context)
             ]
             for txn in late:
                 self.retries.time_out(txn, is_prepared=True)

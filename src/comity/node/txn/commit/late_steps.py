@@ -35,7 +35,7 @@ class LateSteps:
         """Start a step. Whoever handles its result must call `end`, and skip the answered transactions."""
         grace_ns = COMMIT_GRACE_NS if may_commit else SHORT_WAIT_NS
         for txn in txns:
-            if self.context.now_ns - txn.request.arrived_ns >= grace_ns and not (
+            if self.context.now_ns - txn.request.began_ns >= grace_ns and not (
                 may_commit and txn.request.awaits_outcome(self.context)
             ):
                 self._steps[txn] = may_commit
@@ -52,13 +52,13 @@ class LateSteps:
         """When `time_out` is due."""
         if not self._steps:
             return NEVER
-        oldest_ns = min([txn.request.arrived_ns for txn in self._steps])
+        oldest_ns = min([txn.request.began_ns for txn in self._steps])
         return self.context.deadlines.started_ns(oldest_ns) + self.context.request_timeout_ns
 
     def time_out(self) -> None:
         """Answer the transactions whose deadline has passed."""
         late_ns = self.context.deadlines.late_ns()
-        for txn in [txn for txn in self._steps if txn.request.arrived_ns <= late_ns]:
+        for txn in [txn for txn in self._steps if txn.request.began_ns <= late_ns]:
             may_commit = self._steps.pop(txn, None)  # None if an earlier answer has ended the step.
             if may_commit:
                 self.retries.time_out(txn, is_prepared=True)

@@ -26,7 +26,14 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, NOT_CAUGHT_UP, OVERLOADED, TAKES_WORK
+from comity.node.runtime.errors import (
+    HELD,
+    MOVED,
+    NO_QUORUM,
+    NOT_CAUGHT_UP,
+    OVERLOADED,
+    TAKES_WORK,
+)
 from comity.node.runtime.request_memory import Use
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
@@ -104,6 +111,15 @@ class ReplicaExecutor(Stage):
         txn.request.executor = group
         self._backlog.add(txn)
         self.order.accept(txn, group.number)
+        if txn.request.spent_ns:
+            self.clients.parked.late.add(txn.request, partial(self._give_up, group.number, txn))
+
+    def _give_up(self, number: int, txn: Transaction) -> None:
+        """Answer a transaction at the deadline of an earlier wait. If it is queued, `tick` drops it."""
+        queue = self._queues.get(number)
+        if queue is not None and not txn.is_long:
+            is_queued = txn in queue.incoming or txn in queue.deferred
+            self.retries.give_up_on_replica(txn, may_commit=not is_queued)
 
     def _schedule(self, number: int) -> None:
         """Mark a group's queue for the next `tick`."""
@@ -164,11 +180,9 @@ class ReplicaExecutor(Stage):
                     self.retries.fail_all(
                         [txn for txn in txns if txn.request.arrived_ns < timed_out_ns], NO_QUORUM
                     )
-                    txns = [txn for txn in txns if not txn.request.done]
                 if disconnected := [txn for txn in txns if txn.request.connection.closed]:
                     self.order.send_all(disconnected, [resp.OK] * len(disconnected))  # Only releases them.
-                    txns = [txn for txn in txns if not txn.request.connection.closed]
-                if txns:
+                if txns := [txn for txn in txns if not txn.request.done]:
                     assert isinstance(group, LogReplicaBase)  # Any other group was rejected above.
                     self._speculate(group, queue, txns)
                     break

@@ -43,6 +43,7 @@ from comity.node.txn.lua.script_run import ScriptRun
 from comity.node.txn.lua.shared import SharedScripts
 from comity.node.txn.lua.usage import call_with_usage
 from comity.node.txn.reply.node_commands import NestedNodeCommands
+from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import ResolvedCommands
 from comity.store.command import READ_ACCESS, READ_UPDATE_ACCESS
 from comity.store.command_table import (
@@ -96,6 +97,7 @@ class ScriptRunner(Commands):
     """Returns the source code of the cluster's function libraries, by name."""
     long_scripts: LongScripts
     lease: CatalogueLease
+    order: ReplyOrder
     work: int = 0
     """The total work of all scripts so far; see `LuaLimits.slice_work`."""
 
@@ -104,7 +106,7 @@ class ScriptRunner(Commands):
         self._gate = self.admission.access.gate
         self.cache = ScriptCache(self.context, self.peers, self.lua)
         self.shared = (
-            SharedScripts(self.clients, self.cache, self.peers.config) if self.context.is_disposable else None
+            SharedScripts(self.order, self.cache, self.peers.config) if self.context.is_disposable else None
         )
         scripts = self.shared or self.cache
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)

@@ -18,15 +18,15 @@ from typing import TypeVar
 from comity.formats import resp
 from comity.formats.versions import WITH_SHARED_SCRIPTS
 from comity.keyspaces import catalogue
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_GROUP, Connection
-from comity.node.clients.manager import ClientManager
+from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.processes.exchange import RETRY_NS
 from comity.node.groups.processes.script_rows import MAX_SCRIPTS, Entry, ScriptRows
 from comity.node.runtime.config import HostConfig
+from comity.node.runtime.deadlines import SteadyProgress
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.lua.cache import ScriptCache
+from comity.node.txn.reply.order import ReplyOrder
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NEVER
 from comity.store.scripts.lua import ScriptError, sha_of
@@ -45,6 +45,7 @@ SHA_BYTES = 40
 class _Wait:
     """A command that waits for the backend."""
 
+    began_ns: int
     until_ns: int
     then: Callable[[], None]
     retry: Callable[[], None] | None = None
@@ -54,10 +55,11 @@ class _Wait:
 class SharedScripts:
     """Stands between the commands and the script cache of a process."""
 
-    def __init__(self, clients: ClientManager, cache: ScriptCache, config: HostConfig) -> None:
+    def __init__(self, order: ReplyOrder, cache: ScriptCache, config: HostConfig) -> None:
         first, _ = catalogue.CatalogueDecoder().read(config.backend_catalogue)
         keys = catalogue.find(first, catalogue.DEFAULT)
-        self.context, self.clients, self.cache = clients.context, clients, cache
+        self.context, self.clients, self.cache = order.context, order.clients, cache
+        self._order = order
         self._url, self._rows = keys.options["url"], ScriptRows(keys.space)
         self._unstored: dict[bytes, bool] = {}
         """The scripts to store, by SHA-1, and whether each was loaded."""
@@ -70,6 +72,7 @@ class SharedScripts:
         self._write_failed_ns = NEVER
         """When the writes began to fail."""
         self._evals_left = self._period_ends_ns = 0
+        self._progress = SteadyProgress(self.context, self.context.deadlines)
         self._timer = self.context.timers.register(TimerId.SHARED_SCRIPTS, self._on_timer)
 
     @property
@@ -107,9 +110,9 @@ class SharedScripts:
 
         def answer() -> None:
             found = [resp.integer(sha in listed or sha in self.cache.programs) for sha in shas]
-            self.clients.deliver([request], [resp.array(found)])
+            self._order.end_wait(request, resp.array(found))
 
-        self._look_up(self._rows.listed, listed.update, answer)
+        self._look_up(request, self._rows.listed, listed.update, answer)
         return None
 
     def fetch(self, request: ClientRequest, shas: Iterable[bytes], run: Callable[[], None]) -> None:
@@ -124,12 +127,15 @@ class SharedScripts:
                 self.clients.requeue([request])
                 return
             connection.finish()
+            self.clients.parked.keep_deadline(request)
             run()
             if not connection.outstanding:
                 self.clients.on_answered(connection)
 
-        connection.add_outstanding(LOG, NO_GROUP)
-        self._look_up(partial(self._rows.texts, missing), partial(self._cache_texts, missing), resume)
+        self._order.begin_wait(request)
+        self._look_up(
+            request, partial(self._rows.texts, missing), partial(self._cache_texts, missing), resume
+        )
 
     def _missing(self, shas: Iterable[bytes]) -> set[bytes]:
         """Return those of these scripts that only the backend may have."""
@@ -146,15 +152,20 @@ class SharedScripts:
     # -- lookups
 
     def _look_up(
-        self, read: Callable[[Engine], Result], use: Callable[[Result], None], then: Callable[[], None]
+        self,
+        request: ClientRequest,
+        read: Callable[[Engine], Result],
+        use: Callable[[Result], None],
+        then: Callable[[], None],
     ) -> None:
         """Pass what `read` returns to `use`, unless it is late or has been flushed. Always call `then`."""
-        wait, flushes = self._new_wait(then), self._flushes
+        wait, flushes = self._new_wait(request, then), self._flushes
         self._lookups[wait] = None
 
         def done(result: Result) -> None:
             if wait in self._lookups:
                 del self._lookups[wait]
+                self._progress.on_progress(wait.began_ns)
                 if flushes == self._flushes:
                     use(result)
                 then()
@@ -169,8 +180,13 @@ class SharedScripts:
 
         call()
 
-    def _new_wait(self, then: Callable[[], None]) -> _Wait:
-        wait = _Wait(self.context.now_ns + PATIENCE_NS, then)
+    def _new_wait(self, request: ClientRequest, then: Callable[[], None]) -> _Wait:
+        """Return a wait that ends by the deadline of its command, or of the EXEC that runs the command."""
+        connection, context = request.connection, self.context
+        follows_commit = connection.reply_filter is not None
+        began_ns = connection.last_input_ns if follows_commit else request.began_ns
+        deadline_ns = context.deadlines.started_ns(began_ns) + context.request_timeout_ns
+        wait = _Wait(began_ns, min(context.now_ns + PATIENCE_NS, deadline_ns), then)
         self._timer.advance(wait.until_ns)
         return wait
 
@@ -200,7 +216,7 @@ class SharedScripts:
         if not self._is_in_force or self.context.now_ns >= self._write_failed_ns + PATIENCE_NS:
             return reply
         request = self.clients.reply_later(connection, args[:2])
-        self._writers[self._new_wait(partial(self.clients.deliver, [request], [reply]))] = is_done
+        self._writers[self._new_wait(request, partial(self._order.end_wait, request, reply))] = is_done
         return None
 
     def _write(self) -> None:
@@ -227,6 +243,7 @@ class SharedScripts:
         if self._write_failed_ns != NEVER:
             self.context.log_event("scripts are shared again")
         self._is_writing, self._write_failed_ns = False, NEVER
+        self._progress.on_progress(min([each.began_ns for each in self._writers], default=NEVER))
         if is_done and entry is None:
             self._stored_flushes = flushes
         elif (

@@ -12,6 +12,7 @@ never has scripts both waiting and in flight.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
@@ -22,6 +23,7 @@ from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.clients.waits import SLOW_READER, STOPS_DISPATCH
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
+from comity.node.runtime.deadlines import SteadyProgress
 from comity.node.runtime.errors import MOVED
 from comity.node.txn.transaction import QueuedCommands, Transaction
 from comity.replica import LINEARIZABLE
@@ -31,8 +33,12 @@ _EXEC_SPELLINGS = frozenset({b"EXEC", b"exec"})
 """EXEC is left to the dispatcher without a lookup, which the dispatcher would repeat."""
 
 
+@dataclass(eq=False)
 class ReplyOrder(Commands):
     """The start and the end of every transaction, as its connection sees them."""
+
+    def __post_init__(self) -> None:
+        self._progress = SteadyProgress(self.context, self.context.deadlines)
 
     def open(self, connection: Connection, info: CommandInfo, command: list[bytes]) -> Transaction:
         """Return a new transaction for a command that has left its connection's queue."""
@@ -47,6 +53,9 @@ class ReplyOrder(Commands):
             connection, self.admission.command_index.by_name[b"EXEC"], connection.multi.direct_exec
         )
         txn.multi, txn.is_outstanding = ([*connection.executing_commands], {}), True
+        # It was the connection's latest input, unless the client has sent more without waiting.
+        started_ns = self.context.deadlines.started_ns(connection.last_input_ns)
+        txn.request.spent_ns = self.context.now_ns - started_ns
         set_exec_checkpoint(connection, txn.command)
         return txn
 
@@ -88,7 +97,7 @@ class ReplyOrder(Commands):
     def send_all(self, txns: Sequence[Transaction], replies: list[bytes]) -> None:
         """Answer outstanding transactions."""
         if txns and replies[0][:1] != b"-":
-            self.context.deadlines.on_progress(txns[0].request.arrived_ns)
+            self._progress.on_progress(txns[0].request.arrived_ns)
         for txn in txns:
             txn.release()
             if txn.request.info.runs_script and not txn.request.done:
@@ -113,6 +122,7 @@ class ReplyOrder(Commands):
         request, connection = txn.request, txn.request.connection
         txn.release()
         request.done = True
+        self.clients.parked.keep_deadline(request)
         if txn.multi is not None:
             connection.multi.reopen(*txn.multi)
             connection.filter_replies(None)  # There may be no next attempt to replace it.
@@ -128,6 +138,18 @@ class ReplyOrder(Commands):
         """Reject a proxied script as misrouted, and those behind it too, for the sender to retry in order."""
         txn.request.connection.return_to_sender()
         self.send(txn, MOVED)
+
+    # -- commands that wait for a shared script
+
+    def begin_wait(self, request: ClientRequest) -> None:
+        """Make a connection wait for a command that has no transaction yet."""
+        request.begin(LOG, NO_GROUP)
+
+    def end_wait(self, request: ClientRequest, reply: bytes) -> None:
+        """Answer a SCRIPT command, and count its wait toward the deadline of the command behind it."""
+        self.clients.deliver([request], [reply])
+        if request.precedes_others:
+            self.clients.parked.keep_deadline(request)
 
     # -- commands that skip the dispatcher
 
