@@ -13,6 +13,7 @@ from comity.security.users import DEFAULT_USER, apply_rules, serialize
 from comity.server.backend_url import public_url
 from comity.server.errors import SettingsError
 
+MAX_BACKEND_CONNECTIONS = 8
 REQUIREPASS = "requirepass"
 """Given like a runtime setting, as in Redis, but it defines a user and must stay out of the catalogue."""
 _NO_PEERS = "this process has no peers"

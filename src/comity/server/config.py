@@ -24,6 +24,7 @@ from comity.protocols.raft import RaftOptions
 from comity.replica import Member
 from comity.security.users import RuleError, User, apply_rules, serialize
 from comity.server.backend_config import (
+    MAX_BACKEND_CONNECTIONS,
     REQUIREPASS,
     check_backend_settings,
     parse_runtime_settings,
@@ -150,6 +151,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     set: dict[str, str] = {}
     # Join as a gateway, which neither votes nor stores keyspaces.
     gateway: bool = False
+    # The limit on concurrent calls, and so on connections, to each external backend.
+    backend_connections: int = MAX_BACKEND_CONNECTIONS
 
     def __post_init__(self) -> None:
         if self.backend:
@@ -495,6 +498,10 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
         raise SettingsError(f"engine is {settings.engine!r} ({where}); use one of {', '.join(ENGINES)}")
     if settings.log_format not in ("auto", "json", "console"):
         raise SettingsError(f"log_format is {settings.log_format!r}; use auto, json or console")
+    if not 1 <= settings.backend_connections <= MAX_BACKEND_CONNECTIONS:
+        raise SettingsError(
+            f"backend_connections is {settings.backend_connections}; use 1 to {MAX_BACKEND_CONNECTIONS}"
+        )
     for name, table in settings.keyspace.items():
         keyspace_spec(name, table, settings.protocol)
     for name in ("redis", "peer", "admin"):

@@ -25,6 +25,7 @@ from comity.node.runtime.dynamic_config import SETTINGS
 from comity.protocols.engine.contract import (
     VALUES,
     EngineError,
+    NoConnectionLeft,
     Rejected,
     Space,
     TakenOver,
@@ -65,7 +66,9 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
                 "attach the others to it too, or pass another --cluster name to start without keys",
             ) from error
         except EngineError as error:
-            if isinstance(error, Rejected) or time.monotonic() >= deadline_s:
+            if isinstance(error, NoConnectionLeft):  # In a rolling deploy, another process will free some.
+                deadline_s = time.monotonic() + START_TIMEOUT_S
+            elif isinstance(error, Rejected) or time.monotonic() >= deadline_s:
                 raise StartError(f"cannot use the backend at {settings.backend_url}: {error}") from error
             if reported != (reported := str(error)):
                 log("waiting for the backend", reason=reported)

@@ -13,6 +13,7 @@ from comity.node.fast_path import StepOutput
 from comity.node.runtime.request_memory import Use
 from comity.node.runtime.turn import LongTask, ReadTask
 from comity.server.audit import AuditLog
+from comity.server.backend_config import MAX_BACKEND_CONNECTIONS
 from comity.server.clients import ClientPort
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.engine_calls import EngineCallPool
@@ -63,6 +64,7 @@ class AsyncioDriver(HostLoop):
         headroom: Headroom | None = None,
         peer_addresses: Mapping[int, str] | None = None,
         backend: str = "",
+        backend_connections: int = MAX_BACKEND_CONNECTIONS,
     ) -> None:
         super().__init__(host, note)
         self.files = files
@@ -90,7 +92,7 @@ class AsyncioDriver(HostLoop):
         )
         self._readers = WorkerPool(self.loop, "comity-disk", partial(self.watchdog.watch, DiskWork.READ))
         self._loop_lock = self.watchdog.loop_lock
-        self._engine_calls = EngineCallPool(self, backend)
+        self._engine_calls = EngineCallPool(self, backend, backend_connections)
         self._audit = audit
         self._sync_policy = SyncPolicy()
         self._unchecked_bytes = 0

@@ -15,11 +15,11 @@ from typing import Any
 
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import PATIENCE_S, Engine, EngineError, Unavailable
+from comity.server.backend_config import MAX_BACKEND_CONNECTIONS
 from comity.server.backend_url import public_url
 from comity.server.external import connect
 from comity.server.host_loop import HostLoop
 
-MAX_THREADS = 8
 MAX_BACKENDS = 64
 IDLE_TIMEOUT_S = 60.0
 
@@ -27,7 +27,10 @@ IDLE_TIMEOUT_S = 60.0
 class EngineWorker:
     """The thread pool and connection for one external backend."""
 
-    def __init__(self, driver: HostLoop, url: str, open_engine: Callable[[], Engine]) -> None:
+    def __init__(
+        self, driver: HostLoop, url: str, open_engine: Callable[[], Engine], max_threads: int
+    ) -> None:
+        self._max_threads = max_threads
         self.driver, self.url, self._open_engine = driver, url, open_engine
         self.pending_calls = self.thread_count = 0
         self.last_used_s = 0.0
@@ -36,11 +39,11 @@ class EngineWorker:
         self._connect_lock = threading.Lock()
 
     def submit(self, call: EngineCall) -> None:
-        """Queue a call, and start another thread if all are busy and there are fewer than `MAX_THREADS`."""
+        """Queue a call, and start another thread if all are busy and the limit allows it."""
         self.pending_calls += 1
         self.last_used_s = time.monotonic()
         self._queue.put((self.last_used_s, call))
-        if self.thread_count < min(self.pending_calls, MAX_THREADS):
+        if self.thread_count < min(self.pending_calls, self._max_threads):
             self.thread_count += 1
             threading.Thread(target=self._work, name="comity-backend", daemon=True).start()
 
@@ -55,6 +58,8 @@ class EngineWorker:
         try:
             with self._connect_lock:
                 engine = self._engine = self._engine or self._open_engine()
+            if follow_format := getattr(engine, "follow_format", None):
+                follow_format(self.driver.host.context.format)
             return call.done, call.call(engine)
         except EngineError as error:
             return call.failed, error
@@ -79,10 +84,13 @@ class EngineCallPool:
     """Dispatches calls to one `EngineWorker` per backend URL, and closes idle workers.
 
     `own_url` is that of `--backend`. The node knows only its `public_url`, and so cannot reveal its secrets.
+    `connections` limits the concurrent calls to each backend, of which each needs one connection.
     """
 
-    def __init__(self, driver: HostLoop, own_url: str = "") -> None:
-        self.driver = driver
+    def __init__(
+        self, driver: HostLoop, own_url: str = "", connections: int = MAX_BACKEND_CONNECTIONS
+    ) -> None:
+        self.driver, self._connections = driver, connections
         self._trusted_urls = {public_url(own_url): own_url} if own_url else {}
         self._workers: dict[str, EngineWorker] = {}
 
@@ -98,7 +106,7 @@ class EngineCallPool:
                 return
             own_url = self._trusted_urls.get(call.url)
             open_engine = partial(connect, own_url or call.url, trusted=bool(own_url))
-            workers[call.url] = EngineWorker(self.driver, call.url, open_engine)
+            workers[call.url] = EngineWorker(self.driver, call.url, open_engine, self._connections)
             loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle, workers[call.url])
         workers[call.url].submit(call)
 

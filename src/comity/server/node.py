@@ -188,7 +188,17 @@ class Node:
         # Not the host's list, which has only the initial members: a later member may have moved too.
         addresses = {each.node: each.peer for each in settings.membership() if each.peer}
         return AsyncioDriver(
-            host, files, note, settings.peer, secret, self._tls, audit, headroom, addresses, settings.backend
+            host,
+            files,
+            note,
+            settings.peer,
+            secret,
+            self._tls,
+            audit,
+            headroom,
+            addresses,
+            settings.backend,
+            settings.backend_connections,
         )
 
     def _listen_for_clients(self, driver: AsyncioDriver, settings: ServerConfig) -> None:

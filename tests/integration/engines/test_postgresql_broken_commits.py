@@ -13,6 +13,7 @@ import pytest
 from tests.support.waiting import until
 
 from comity.protocols.engine.contract import ANY, EngineError, Row, Space, Unavailable
+from comity.server.external._postgresql_functions import Routines
 from comity.server.external.postgresql import PostgreSQL
 
 ROW = Row(b"k1", b"unlucky", ANY)
@@ -68,7 +69,9 @@ def tampered(url, request=bytes, reply=bytes):
 
 
 @pytest.mark.parametrize("kept", [b"", COMMITTED], ids=["instead of its result", "after its result"])
-@pytest.mark.parametrize("error", ["ERROR 57014", "ERROR 53100", "ERROR 53200", "ERROR 25006", "FATAL 57P05"])
+@pytest.mark.parametrize(
+    "error", ["ERROR 57014", "ERROR 53100", "ERROR 53200", "ERROR 25006", "ERROR 42883", "FATAL 57P05"]
+)
 def test_error_that_follows_a_commit_is_never_a_definite_failure(url, engine, space, kept, error):
     fields = "S{0}\0V{0}\0C{1}\0Mtoo late\0\0".format(*error.split()).encode()
     message = b"E" + (len(fields) + 4).to_bytes(4) + fields
@@ -84,7 +87,9 @@ def test_error_that_follows_a_commit_is_never_a_definite_failure(url, engine, sp
 @pytest.mark.parametrize(
     "lost", [b"COMMIT\0", pytest.param(b"FETCH comity_response", marks=pytest.mark.soak)]
 )
-def test_client_that_vanishes_with_the_lock_loses_it(url, engine, space, lost):
+def test_client_that_vanishes_with_the_lock_loses_it(url, engine, space, lost, monkeypatch):
+    if lost.startswith(b"FETCH"):  # Only a commit without a function has that statement.
+        monkeypatch.setattr(Routines, "_find_calls", lambda *_, creates: {})
     with tampered(url, request=lambda data: data.rpartition(lost)[0]) as unlucky:
         with pytest.raises(EngineError, match="did not respond"):
             unlucky.write(space, [ROW])

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from tests.support.waiting import until
 
+from comity.formats.versions import WITH_KEY_LOCKS
 from comity.node.groups.external.layout import ALL_VALUES, node_place, nodes_of
 from comity.protocols.engine.contract import ABSENT, ANY, Commit, EngineError, Fenced, Row, Space, Unavailable
 from comity.protocols.engine.receipts import GUARD, Receipts
@@ -58,10 +59,17 @@ class Race:
 
 
 @pytest.fixture(scope="module")
-def engine(postgresql):
+def gate(postgresql):
     with closing(driver.PostgreSQL(postgresql.url)) as connected:
         connected.fence(Space("tables", 1))
-        postgresql.sql(GATE)
+    postgresql.sql(GATE)
+
+
+@pytest.fixture(params=["functions", "inline"])
+def engine(request, postgresql, gate, monkeypatch):
+    with closing(driver.PostgreSQL(postgresql.url)) as connected:
+        if request.param == "inline":
+            monkeypatch.setattr(connected._routines, "_find_calls", lambda creates: {})
         yield connected
 
 
@@ -102,7 +110,7 @@ def test_other_keys_shared_checks_and_reads_do_not_wait(race):
 
 
 def test_same_space_in_another_schema_does_not_wait(postgresql, race):
-    postgresql.sql("CREATE SCHEMA other AUTHORIZATION comity")
+    postgresql.sql("CREATE SCHEMA IF NOT EXISTS other AUTHORIZATION comity")
     url = f"{postgresql.url}?options=--search_path%3Dother"
     with closing(driver.PostgreSQL(url)) as other, race.holding(commit([b"k1"])):
         race.start(other.fence, race.space).result(0)
@@ -149,6 +157,14 @@ def test_release_that_locks_only_the_row_waits_and_is_not_overtaken(postgresql, 
         assert not race.start(postgresql.sql, statement.format(race.space.name)).done()
         assert not (later := race.commit(commit([b"k2"]))).done()
     assert later.result() == []
+
+
+@pytest.mark.parametrize("cluster_format", [WITH_KEY_LOCKS - 1, WITH_KEY_LOCKS])
+def test_commit_looks_for_waiters_only_before_finalize(postgresql, race, cluster_format):
+    race.engine.follow_format(cluster_format)
+    with race.holding(commit([b"k1"])):
+        race.start(postgresql.sql, f"SELECT FROM comity_spaces WHERE space = '{race.space.name}' FOR UPDATE")
+        assert race.commit(commit([b"k2"])).done() == (cluster_format == WITH_KEY_LOCKS)
 
 
 def test_role_that_cannot_see_the_locks_can_commit(postgresql, race):

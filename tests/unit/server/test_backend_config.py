@@ -12,7 +12,7 @@ ACCEPTED = """
     node cluster data engine redis peer admin admin_hosts key_browser members key_file secrets tls insecure
     audit labels cluster_port replica_port sentinel_port sentinel_master sentinel_without_password log_level
     log_format stop_timeout_s memory_bytes cache_bytes block_cache_bytes vector_cache_bytes reserve_bytes
-    bounds raft backend set
+    bounds raft backend backend_connections set
 """
 
 
@@ -40,6 +40,9 @@ def test_runtime_settings_come_from_flags_then_variables_then_the_file(tmp_path)
         ({"backend": "postgresql://app:hunter2"}, "must look like"),
         ({"backend": None, "set": ["timeout=1"]}, "set requires backend"),
         ({"redis": "0.0.0.0:6379"}, "TLS is not required"),
+        ({"backend_connections": 0}, "use 1 to 8"),
+        ({"backend_connections": 9}, "use 1 to 8"),
+        ({"backend_connections": "few"}, "backend_connections"),
         ({"engine": "rocksdb"}, "engine cannot be used"),
         ({"members": "1=localhost:1,2=localhost:2"}, "members cannot be used"),
         ({"invitation": "hunter2"}, "join_token cannot be used"),

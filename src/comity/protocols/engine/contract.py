@@ -57,6 +57,10 @@ class Unavailable(EngineError):
     """A temporary failure. The call had no effect and may be retried."""
 
 
+class NoConnectionLeft(Unavailable):
+    """The backend works, but admits no further connection until another one is closed."""
+
+
 class Rejected(EngineError):
     """A permanent failure. The call had no effect, and will fail until an operator intervenes."""
 

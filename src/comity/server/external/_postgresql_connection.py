@@ -28,11 +28,18 @@ TEXT, BIGINT, BYTEA, BYTEA_ARRAY, BIGINT_ARRAY = 25, 20, 17, 1001, 1016
 PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
-# Statistics are missing or wrong for a new namespace, so the planner is left no choice but the primary key.
 CONFIGURE = """SELECT pg_is_in_recovery(), set_config('statement_timeout', %(timeout_ms)s, true),
-    set_config('client_min_messages', 'warning', true), set_config('jit', 'off', true),
-    set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
-    set_config('enable_indexscan', 'on', true), set_config('plan_cache_mode', 'force_generic_plan', true)"""
+    set_config('client_min_messages', 'warning', true), """
+"""The first statement of a transaction, which ends with its `setup`."""
+# Statistics are missing or wrong for a new namespace, so the planner is left no choice but the primary key.
+PLANNER_SETTINGS = {
+    "jit": "off",
+    "enable_seqscan": "off",
+    "enable_bitmapscan": "off",
+    "enable_indexscan": "on",
+    "plan_cache_mode": "force_generic_plan",
+}
+SET_UP_PLANNER = ", ".join(f"set_config('{name}', '{to}', true)" for name, to in PLANNER_SETTINGS.items())
 # The server needs further messages between taking a lock and COMMIT, and none of its timeouts covers the wait
 # for them. So the next writer ends such a session. An operator's open transaction is not "active".
 END_STALLED_WRITERS = """DO $$ BEGIN
@@ -106,9 +113,16 @@ class Connection:
         return self._connection.closed or self._wait(select.POLLIN, 0)
 
     def transact(
-        self, statements: Sequence[str], given: Mapping[str, Parameter], timeout_s: float, *, writes: bool
+        self,
+        statements: Sequence[str],
+        given: Mapping[str, Parameter],
+        timeout_s: float,
+        *,
+        writes: bool,
+        setup: str = SET_UP_PLANNER,
     ) -> list[Any]:
-        """Run the statements in one transaction, and return the rows of the last one.
+        """Run the statements in one transaction, and return the rows of the last one. `setup` is a list of
+        expressions that are evaluated first, without the cost of another statement.
 
         A timeout sends no cancel request, because that would make a commit visible that still waits for a
         standby.
@@ -121,7 +135,7 @@ class Connection:
             statements = (END_STALLED_WRITERS, *statements)
         has_reached_commit = False
         try:
-            for statement in (BEGIN, CONFIGURE, *statements, "COMMIT"):
+            for statement in (BEGIN, CONFIGURE + setup, *statements, "COMMIT"):
                 self._send(statement, given)
             self._libpq.pipeline_sync()
             self._receive(deadline_s)

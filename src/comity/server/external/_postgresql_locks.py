@@ -40,29 +40,35 @@ LOCK_SPACE = f"pg_advisory_xact_lock({_TABLE}, hashtext(%(name)s))"
 """A FROM item that waits for the commits in progress, and holds up later ones."""
 # Advisory locks are granted in turn, but FOR SHARE passes a session that waits for the row. Overlapping
 # commits would starve an earlier release, so one that sees such a session locks the space.
+# An assignment costs less than PERFORM, which runs a query.
 TAKE_LOCKS = f"""DECLARE
-        locks_space boolean := cardinality(given.locks)
+        ignored text;
+        locks_space boolean := cardinality(%(locks)s)
             NOT BETWEEN 1 AND current_setting('max_locks_per_transaction')::int - {OTHER_LOCKS};
     BEGIN
-        IF given.checks_waiters = 1 AND NOT locks_space THEN
+        IF %(checks_waiters)s = 1 AND NOT locks_space THEN
             BEGIN
-                locks_space := EXISTS (SELECT FROM pg_locks, comity_spaces AS held WHERE space = given.name
+                locks_space := EXISTS (SELECT FROM pg_locks, comity_spaces AS held WHERE space = %(name)s
                     AND relation = held.tableoid AND concat('(', page, ',', tuple, ')') = held.ctid::text);
             EXCEPTION WHEN insufficient_privilege THEN locks_space := true;
             END;
         END IF;
         IF locks_space THEN
-            PERFORM pg_advisory_xact_lock({_TABLE}, hashtext(given.name));
-            PERFORM FROM comity_spaces WHERE space = given.name FOR UPDATE;
+            ignored := pg_advisory_xact_lock({_TABLE}, hashtext(%(name)s));
+            SELECT fence INTO stored_fence FROM comity_spaces WHERE space = %(name)s FOR UPDATE;
         ELSE
-            PERFORM pg_advisory_xact_lock_shared({_TABLE}, hashtext(given.name));
-            PERFORM CASE is_written WHEN 1 THEN pg_advisory_xact_lock(number # {_TABLE})
-                ELSE pg_advisory_xact_lock_shared(number # {_TABLE}) END
-            FROM unnest(given.locks, given.lock_modes) AS wanted (number, is_written);
-            PERFORM FROM comity_spaces WHERE space = given.name FOR SHARE;
+            ignored := pg_advisory_xact_lock_shared({_TABLE}, hashtext(%(name)s));
+            FOR at IN 1 .. cardinality(%(locks)s) LOOP
+                ignored := CASE (%(lock_modes)s)[at]
+                    WHEN 1 THEN pg_advisory_xact_lock((%(locks)s)[at] # {_TABLE})
+                    ELSE pg_advisory_xact_lock_shared((%(locks)s)[at] # {_TABLE}) END;
+            END LOOP;
+            SELECT fence INTO stored_fence FROM comity_spaces WHERE space = %(name)s FOR SHARE;
         END IF;
     END"""
-"""A PL/pgSQL block. Its record `given` has the space's `name`, and the parameters from `LockPlanner`."""
+"""A PL/pgSQL block that also sets `stored_fence`. Its parameters are the space's `name`, and those from
+`LockPlanner`.
+"""
 
 
 def key_locks(space_name: str, commit: Commit) -> dict[int, bool]:
@@ -97,6 +103,8 @@ class LockPlanner:
     """Chooses the locks of one driver's commits. Every choice is safe, so its threads need not agree."""
 
     def __init__(self) -> None:
+        self.expects_row_waiters = True
+        """Whether a release up to 0.5 may be running. If one does unexpectedly, it can only be delayed."""
         self._next_check_s: dict[str, float] = {}
         """When to look for waiters again, for each space in which commits are known to finish.
 
@@ -111,7 +119,8 @@ class LockPlanner:
         now_s, check_s = time.monotonic(), self._next_check_s.get(space_name)
         writes = bool(commit.rows or commit.cleared)
         locks = key_locks(space_name, commit) if writes and check_s is not None else {}
-        if checks_waiters := bool(locks) and check_s is not None and now_s >= check_s:
+        is_check_due = self.expects_row_waiters and check_s is not None and now_s >= check_s
+        if checks_waiters := bool(locks) and is_check_due:
             self._next_check_s[space_name] = now_s + WAITER_CHECK_INTERVAL_S
         try:
             yield {"locks": tuple(locks), "lock_modes": (*locks.values(),), "checks_waiters": checks_waiters}

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from comity.formats.versions import WITH_KEY_LOCKS
 from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ABSENT,
@@ -29,10 +30,18 @@ from comity.protocols.engine.contract import (
     Space,
     TooLarge,
 )
-from comity.server.external._postgresql_connection import Connection, Parameter, ReadOnly, Unusable
+from comity.server.external._postgresql_connection import (
+    SET_UP_PLANNER,
+    Connection,
+    Parameter,
+    ReadOnly,
+    Unusable,
+)
 from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
+from comity.server.external._postgresql_functions import Routine, Routines
 from comity.server.external._postgresql_hosts import Hosts
 from comity.server.external._postgresql_locks import LOCK_SPACE, TAKE_LOCKS, LockPlanner
+from comity.server.external._postgresql_pool import Pool
 from comity.server.external._postgresql_url import parse_url
 
 CREATE_TABLES_SQL = """DO $$ BEGIN
@@ -59,11 +68,15 @@ _SCAN = """SELECT fence, place, sent, version FROM comity_spaces LEFT JOIN (
             ORDER BY place LIMIT %(most)s) AS page
     ) AS found ON before < %(bytes)s WHERE space = %(name)s ORDER BY place"""
 _HEADER = "substr(value, 1, %(size)s::int)"
-READ, READ_HEADERS = _READ.format("value"), _READ.format(_HEADER)
-SCAN = _SCAN.format("value")
-SCAN_HEADERS = _SCAN.format(f"CASE WHEN substr(value, 1, 1) = ANY (%(whole)s) THEN value ELSE {_HEADER} END")
+_HEADER_OR_WHOLE = f"CASE WHEN substr(value, 1, 1) = ANY (%(whole)s) THEN value ELSE {_HEADER} END"
+_ROW = {"row_place": "bytea", "row_value": "bytea", "row_version": "bigint"}
+_FENCE_AND_ROW = {"stored_fence": "bigint", **_ROW}
+READ = Routine("read", _READ.format("value"), _FENCE_AND_ROW)
+READ_HEADERS = Routine("read_headers", _READ.format(_HEADER), _FENCE_AND_ROW)
+SCAN = Routine("scan", _SCAN.format("value"), _FENCE_AND_ROW)
+SCAN_HEADERS = Routine("scan_headers", _SCAN.format(_HEADER_OR_WHOLE), _FENCE_AND_ROW)
 # In a list of ranges, a start without a stop stands for one row. OFFSET 0 makes each range one index scan.
-SNAPSHOT = """WITH found AS MATERIALIZED (
+_SNAPSHOT = """WITH found AS MATERIALIZED (
         SELECT held.*, sum(length(place) + length(value)) OVER (ROWS UNBOUNDED PRECEDING) AS total
         FROM unnest(%(starts)s, %(stops)s) AS asked (start, stop), LATERAL (
             SELECT place, value, version FROM comity_rows WHERE space = %(name)s
@@ -73,57 +86,56 @@ SNAPSHOT = """WITH found AS MATERIALIZED (
     SELECT fence, (TABLE fits), place, value, version FROM comity_spaces
     LEFT JOIN (TABLE found LIMIT CASE WHEN NOT (TABLE fits) THEN 0 END) AS sent ON true
     WHERE space = %(name)s"""
-# A DO block has neither parameters nor a result, so two cursors carry them. Each statement in it takes a new
-# snapshot, so the checks see all writes that had one of the locks earlier. The result is small, so sending
-# it cannot block.
-COMMIT = (
-    """DECLARE comity_request CURSOR FOR SELECT %(name)s AS name, %(epoch)s AS epoch,
-        %(checked)s AS checked, %(versions)s AS versions,
-        %(starts)s AS starts, %(stops)s AS stops, %(counts)s AS counts,
-        %(deleted_starts)s AS deleted_starts, %(deleted_stops)s AS deleted_stops,
-        %(places)s AS places, %(contents)s AS contents, %(version)s AS version,
-        %(locks)s AS locks, %(lock_modes)s AS lock_modes, %(checks_waiters)s AS checks_waiters""",
-    f"""DO $$ DECLARE
-        request refcursor := 'comity_request'; response refcursor := 'comity_response';
-        given record; deleted record; stored_fence bigint; stale bigint[];
-    BEGIN
-        FETCH request INTO given;
-        IF cardinality(given.places) + cardinality(given.deleted_starts) > 0 THEN
-            {TAKE_LOCKS};
-        END IF;
+SNAPSHOT = Routine("snapshot", _SNAPSHOT, {"stored_fence": "bigint", "is_whole": "boolean", **_ROW})
+# Each statement takes a new snapshot, so the checks see all writes that had one of the locks earlier.
+_COMMIT = f"""DECLARE deleted record; BEGIN
+    IF cardinality(%(places)s) + cardinality(%(deleted_starts)s) > 0 THEN
+        {TAKE_LOCKS};
+    END IF;
+    stale := ARRAY[]::bigint[];
+    IF stored_fence IS NULL OR cardinality(%(checked)s) + cardinality(%(starts)s) > 0 THEN
         SELECT fence, ARRAY (
             SELECT at - 1
-            FROM unnest(given.checked, given.versions) WITH ORDINALITY AS asked (key, wanted, at)
+            FROM unnest(%(checked)s, %(versions)s) WITH ORDINALITY AS asked (key, wanted, at)
             WHERE wanted <> coalesce(
-                (SELECT version FROM comity_rows WHERE space = given.name AND place = key), 0)
-            UNION ALL SELECT at - 1 + cardinality(given.checked)
-            FROM unnest(given.starts, given.stops, given.counts)
+                (SELECT version FROM comity_rows WHERE space = %(name)s AND place = key), 0)
+            UNION ALL SELECT at - 1 + cardinality(%(checked)s)
+            FROM unnest(%(starts)s, %(stops)s, %(counts)s)
                 WITH ORDINALITY AS asked (start, stop, most, at)
             WHERE EXISTS (SELECT FROM comity_rows
-                WHERE space = given.name AND place >= start AND place < stop OFFSET most)
+                WHERE space = %(name)s AND place >= start AND place < stop OFFSET most)
             LIMIT 512
-        ) INTO stored_fence, stale FROM comity_spaces WHERE space = given.name;
-        IF stored_fence <= given.epoch AND cardinality(stale) = 0 THEN
-            IF cardinality(given.deleted_starts) > 0 THEN
-                FOR deleted IN
-                    SELECT unnest(given.deleted_starts) AS start, unnest(given.deleted_stops) AS stop
-                LOOP
-                    DELETE FROM comity_rows WHERE space = given.name AND place >= deleted.start
-                    AND place < coalesce(deleted.stop, deleted.start || decode('00', 'hex'));
-                END LOOP;
-            END IF;
-            IF cardinality(given.places) > 0 THEN
-                INSERT INTO comity_rows
-                SELECT given.name, unnest(given.places), unnest(given.contents), given.version
-                ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version;
-            END IF;
-        ELSE
-            SET LOCAL synchronous_commit = off;  -- Nothing was written, so release the locks at once.
+        ) INTO stored_fence, stale FROM comity_spaces WHERE space = %(name)s;
+    END IF;
+    IF stored_fence <= %(epoch)s AND cardinality(stale) = 0 THEN
+        IF cardinality(%(deleted_starts)s) > 0 THEN
+            FOR deleted IN
+                SELECT unnest(%(deleted_starts)s) AS start, unnest(%(deleted_stops)s) AS stop
+            LOOP
+                DELETE FROM comity_rows WHERE space = %(name)s AND place >= deleted.start
+                AND place < coalesce(deleted.stop, deleted.start || decode('00', 'hex'));
+            END LOOP;
         END IF;
-        OPEN response FOR SELECT stored_fence, stale;
-    END $$""",
-    "FETCH comity_response",
-)
+        IF cardinality(%(places)s) > 0 THEN
+            INSERT INTO comity_rows
+            SELECT %(name)s, unnest(%(places)s), unnest(%(contents)s), %(version)s
+            ON CONFLICT (space, place) DO UPDATE SET value = excluded.value, version = excluded.version;
+        END IF;
+    ELSE
+        SET LOCAL synchronous_commit = off;  -- Nothing was written, so release the locks at once.
+    END IF;
+END"""
+# The result is small, so sending it cannot block.
+COMMIT = Routine("commit", _COMMIT, {"stored_fence": "bigint", "stale": "bigint[]"}, is_block=True)
+ROUTINES = READ, READ_HEADERS, SCAN, SCAN_HEADERS, SNAPSHOT, COMMIT
+PARAMETER_TYPES = {
+    "name": "text",
+    **dict.fromkeys(("start", "end"), "bytea"),
+    **dict.fromkeys(("epoch", "version", "bytes", "most", "size", "checks_waiters"), "bigint"),
+    **dict.fromkeys(("versions", "counts", "locks", "lock_modes"), "bigint[]"),
+    **dict.fromkeys(("places", "contents", "checked", "whole"), "bytea[]"),
+    **dict.fromkeys(("starts", "stops", "deleted_starts", "deleted_stops"), "bytea[]"),
+}
 ERASE = """DELETE FROM comity_rows WHERE space = %(name)s AND place <= (
         SELECT place FROM (SELECT place FROM comity_rows WHERE space = %(name)s ORDER BY place LIMIT 1000)
         AS batch ORDER BY place DESC LIMIT 1
@@ -173,8 +185,13 @@ class PostgreSQL:
 
     def __init__(self, url: str, *, trusted: bool = False) -> None:
         self._hosts = Hosts(parse_url(url, trusted=trusted))
-        self._idle_connections: list[Connection] = []
+        self._pool = Pool(self._hosts.connect)
         self._locks = LockPlanner()
+        self._routines = Routines(ROUTINES, PARAMETER_TYPES, self._run)
+
+    def follow_format(self, cluster_format: int) -> None:
+        """Stop making way for releases without key locks, once the format rules them out."""
+        self._locks.expects_row_waiters = cluster_format < WITH_KEY_LOCKS
 
     def _run(
         self,
@@ -183,6 +200,7 @@ class PostgreSQL:
         *,
         writes: bool,
         has_ranges: bool = False,
+        setup: str = SET_UP_PLANNER,
     ) -> list[Any]:
         """Run a transaction, and return the rows of its last statement. If an idle connection turns out to be
         useless before anything took effect, use a new one, which may lead to another host.
@@ -197,7 +215,7 @@ class PostgreSQL:
                 if writes and time.monotonic() - connection.answered_s > TRUSTED_IDLE_S:
                     # A firewall may have dropped the connection silently, or a pooler may have no server.
                     connection.transact((), {}, PATIENCE_S, writes=False)
-                rows = connection.transact(statements, given, timeout_s, writes=writes)
+                rows = connection.transact(statements, given, timeout_s, writes=writes, setup=setup)
             except BaseException as error:
                 if isinstance(error, ReadOnly):
                     self._hosts.forget_failures()
@@ -205,26 +223,20 @@ class PostgreSQL:
                 self.close()  # The idle connections go to the same server.
                 raise
             if size < REUSE_BELOW_BYTES:
-                self._idle_connections.append(connection)
+                self._pool.give_back(connection)
             else:
                 connection.close()
             return rows
 
-        if idle := self._take_idle_connection():
+        if idle := self._pool.take_idle():
             with suppress(Unusable, ReadOnly):
                 return run_on(idle)
-        return run_on(self._hosts.connect())
+        return run_on(self._pool.take_new())
 
-    def _take_idle_connection(self) -> Connection | None:
-        """Return the most recently used connection that the other end has not closed, if there is one."""
-        with suppress(IndexError):
-            while (connection := self._idle_connections.pop()).has_input():
-                connection.close()
-            return connection
-        return None
-
-    def _rows(self, statement: str, space: Space, **given: Parameter) -> list[Row]:
-        found = self._run([statement], {"name": space.name, "bytes": ANSWER_BYTES, **given}, writes=False)
+    def _rows(self, routine: Routine, space: Space, **given: Parameter) -> list[Row]:
+        found = self._routines.run(
+            routine, {"name": space.name, "bytes": ANSWER_BYTES, **given}, writes=False
+        )
         space.check(found[0][0] if found else None)
         return [
             Row(place, value, version or ABSENT) for _, place, value, version in found if place is not None
@@ -286,7 +298,7 @@ class PostgreSQL:
             "starts": [*(each.start for each in ranges), *places],
             "stops": [each.end for each in ranges],
         }
-        found = self._run([SNAPSHOT], given, writes=False, has_ranges=bool(ranges))
+        found = self._routines.run(SNAPSHOT, given, writes=False, has_ranges=bool(ranges))
         space.check(found[0][0] if found else None)
         if not found[0][1]:
             raise TooLarge(f"the limit for one read from PostgreSQL is {SNAPSHOT_BYTES} bytes")
@@ -313,7 +325,9 @@ class PostgreSQL:
         }
         writes, has_ranges = bool(commit.rows or commit.cleared), bool(commit.complete or commit.cleared)
         with self._locks.plan(space.name, commit) as locks:
-            ((fence, stale),) = self._run(COMMIT, given | locks, writes=writes, has_ranges=has_ranges)
+            ((fence, stale),) = self._routines.run(
+                COMMIT, given | locks, writes=writes, has_ranges=has_ranges
+            )
         space.check(fence)
         conditions = checked + starts
         return [conditions[at] for at in stale] or Committed(version)
@@ -331,9 +345,7 @@ class PostgreSQL:
 
     def close(self) -> None:
         """Close the idle connections."""
-        with suppress(IndexError):
-            while True:
-                self._idle_connections.pop().close()
+        self._pool.close_idle()
 
 
 def durability_findings(settings: dict[str, str]) -> Findings:

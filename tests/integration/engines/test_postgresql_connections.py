@@ -1,0 +1,92 @@
+"""How many connections to PostgreSQL are kept, and what happens when the server has none left."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import psycopg
+import pytest
+import redis
+from tests.support.real_nodes import DisposableProcess
+from tests.support.waiting import until
+
+from comity.protocols.engine.contract import ANY, NoConnectionLeft, Row, Space
+from comity.server import disposable
+from comity.server.config import load
+from comity.server.external import _postgresql_pool
+from comity.server.external.postgresql import PostgreSQL
+
+SPACE, ROW = Space("space", 9), Row(b"k1", b"v", ANY)
+
+
+def sessions(postgresql, condition="true"):
+    found = f"pg_stat_activity WHERE application_name = 'comity' AND {condition}"
+    return postgresql.sql(f"SELECT count(*) FROM {found}")[0][0]
+
+
+@pytest.fixture
+def limit(postgresql):
+    """A function that limits the connections of comity's role."""
+    until("earlier sessions end", lambda: not sessions(postgresql))
+    yield lambda count: postgresql.sql(f"ALTER ROLE comity CONNECTION LIMIT {count}")
+    postgresql.sql("ALTER ROLE comity CONNECTION LIMIT -1")
+
+
+@pytest.fixture
+def engine(postgresql, limit):
+    with closing(PostgreSQL(postgresql.url)) as connected:
+        connected.fence(SPACE)
+        connected.write(SPACE, [ROW])
+        yield connected
+
+
+def test_connections_of_a_busy_moment_are_given_back(postgresql, engine, monkeypatch):
+    with ThreadPoolExecutor(4) as pool, psycopg.connect(postgresql.url) as other:
+        other.execute("LOCK comity_rows")
+        reads = [pool.submit(engine.read, SPACE, [b"k1"]) for _ in range(4)]
+        until("all wait", lambda: sessions(postgresql, "wait_event_type = 'Lock'") == 4)
+    assert all(each.result() for each in reads)
+    assert sessions(postgresql) == 4
+    monkeypatch.setattr(_postgresql_pool, "MAX_IDLE_S", 0.05)
+    until("one is left", lambda: engine.read(SPACE, [b"k1"]) and sessions(postgresql) == 1)
+
+
+def test_calls_share_the_only_connection_that_the_server_allows(engine, limit, monkeypatch):
+    monkeypatch.setattr(_postgresql_pool, "FULL_SERVER_WAIT_S", 30)
+    limit(1)
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(lambda _: engine.write(SPACE, [ROW])[0], range(40)))
+
+
+def test_start_outlasts_its_timeout_while_the_server_is_full(postgresql, limit, monkeypatch, tmp_path):
+    monkeypatch.setattr(_postgresql_pool, "FULL_SERVER_WAIT_S", 0)
+    monkeypatch.setattr(disposable, "START_TIMEOUT_S", 0)
+    limit(0)
+    with pytest.raises(NoConnectionLeft, match="too many connections"):
+        PostgreSQL(postgresql.url).list_spaces()
+    settings, events = load(None, {"backend": postgresql.url, "data": str(tmp_path)}, {}), []
+
+    def log(event, **_):
+        events.append(event)
+        limit(1)
+
+    asyncio.run(disposable.with_backend(settings.host_config("0"), settings, log))
+    assert events[:2] == ["waiting for the backend", "backend opened"]
+
+
+def test_process_keeps_to_its_limit(postgresql, limit, tmp_path):
+    def write(number):
+        with redis.Redis.from_url(process.url) as client:
+            return [client.incr(f"counter:{number}") for _ in range(10)][-1]
+
+    variables = {"COMITY_BACKEND_CONNECTIONS": "1"}
+    process = DisposableProcess(tmp_path, postgresql.url, "--cluster", "limited", environment=variables)
+    process.start()
+    try:
+        process.wait_for("ready node")
+        with ThreadPoolExecutor(8) as pool:
+            assert list(pool.map(write, range(8))) == [10] * 8
+        assert sessions(postgresql) == 1
+    finally:
+        process.kill()
+        process.client.close()

@@ -1,0 +1,191 @@
+"""The PostgreSQL driver uses stored functions where it can trust them, and works without them."""
+
+import re
+import secrets
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from comity.chaos.targets.postgresql import find_bin_directory
+from comity.protocols.engine.contract import ABSENT, ANY, Commit, Range, Row, Space
+from comity.server.external import _postgresql_functions
+from comity.server.external._postgresql_connection import Connection
+from comity.server.external.postgresql import ROUTINES, PostgreSQL
+
+SPACE, ALL = Space("space", 9), Range(b"k", b"l")
+EVERY_ROUTINE = {each.name for each in ROUTINES}
+REFERENCE = Path(__file__).parents[3] / "docs/reference/external-backends.md"
+
+
+def psql(url, script):
+    command = [find_bin_directory() / "psql", "-vON_ERROR_STOP=1", url]
+    subprocess.run(command, input=script, check=True, capture_output=True)
+
+
+class Schema:
+    """A schema of its own, with the tables."""
+
+    def __init__(self, server, stack, sent, name):
+        self.server, self.stack, self.sent, self.name = server, stack, sent, name
+        server.sql(f"CREATE SCHEMA {name} AUTHORIZATION comity")
+        self.connect().fence(SPACE)
+
+    def connect(self, role="comity"):
+        url = self.server.url.replace("comity@", f"{role}@")
+        return self.stack.enter_context(
+            closing(PostgreSQL(f"{url}?options={quote(f'--search_path={self.name}', safe='')}"))
+        )
+
+    def functions(self, column="oid::regprocedure::text"):
+        found = f"pg_proc WHERE pronamespace = {self.oid} ORDER BY proname"
+        return [each for (each,) in self.server.sql(f"SELECT {column} FROM {found}")]
+
+    @property
+    def oid(self):
+        return f"$name${self.name}$name$::regnamespace"
+
+    def stored_routines_used_by(self, engine):
+        """Check the result of each routine, and return those whose last call went to a function."""
+        value = secrets.token_bytes(8)
+        self.sent.clear()
+        row = Row(b"k1", value, engine.commit(SPACE, Commit({}, [], [], [Row(b"k1", value, ANY)])).version)
+        assert engine.commit(SPACE, Commit({b"k1": ABSENT}, [], [ALL], [])) == [b"k1"]
+        assert engine.read(SPACE, [b"k1"]) == engine.scan(SPACE, *ALL, 9) == [row]
+        assert engine.snapshot(SPACE, [], [ALL]) == [row]
+        headers = [row._replace(value=value[:2])]
+        assert engine.read_headers(SPACE, [b"k1"], 2) == engine.scan_headers(SPACE, ALL, 9, 2, []) == headers
+        calls = [each.partition("(")[0] for each in self.sent if each.startswith("SELECT * FROM")]
+        return {each.partition(".comity_")[2].rpartition("_")[0] for each in calls}
+
+
+@pytest.fixture(scope="module")
+def roles(postgresql):
+    postgresql.sql("CREATE ROLE stranger LOGIN")
+    with (postgresql.primary.data / "pg_hba.conf").open("a") as file:
+        file.write("host all stranger samenet trust\n")
+    postgresql.sql("SELECT pg_reload_conf()")
+
+
+@pytest.fixture
+def make_schema(postgresql, roles, monkeypatch):
+    sent, transact = [], Connection.transact
+
+    def recorded(self, statements, *arguments, **options):
+        rows = transact(self, statements, *arguments, **options)
+        sent.extend(statements)
+        return rows
+
+    monkeypatch.setattr(Connection, "transact", recorded)
+    with ExitStack() as stack:
+        yield lambda name="": Schema(postgresql, stack, sent, name or f"s{secrets.token_hex(8)}")
+
+
+@pytest.fixture
+def schema(make_schema):
+    """A schema with the functions."""
+    made = make_schema()
+    assert made.stored_routines_used_by(made.connect()) == EVERY_ROUTINE
+    return made
+
+
+def test_functions_have_the_callers_rights_and_a_fixed_search_path(schema):
+    safe = "NOT prosecdef AND 'search_path=pg_catalog, pg_temp' = ANY (proconfig)"
+    assert schema.functions(safe) == [True] * len(ROUTINES)
+
+
+def test_only_writes_create_functions_and_none_is_replaced(make_schema):
+    schema = make_schema()
+    engines = [schema.connect() for _ in range(4)]
+    assert engines[0].snapshot(SPACE, [b"k1"], []) == schema.functions() == []
+    with ThreadPoolExecutor(len(engines)) as pool:
+        assert all(pool.map(lambda each: each.write(SPACE, [Row(b"k1", b"", ANY)])[0], engines))
+    before = schema.functions("xmin::text")
+    assert schema.stored_routines_used_by(schema.connect()) == EVERY_ROUTINE
+    assert schema.functions("xmin::text") == before
+
+
+def test_role_that_may_not_create_functions_does_not_try(postgresql, make_schema):
+    schema = make_schema()
+    postgresql.sql(f"REVOKE CREATE ON SCHEMA {schema.name} FROM comity")
+    assert schema.stored_routines_used_by(schema.connect()) == set()
+    assert "permission denied" not in postgresql.primary.log.read_text()
+
+
+def test_functions_that_are_dropped_while_in_use_return(postgresql, schema, monkeypatch):
+    monkeypatch.setattr(_postgresql_functions, "LOOKUP_INTERVAL_S", 3600)
+    engine = schema.connect()
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    drop = re.search(r"SELECT format\('DROP FUNCTION.*?\\gexec", REFERENCE.read_text(), re.DOTALL)[0]
+    psql(postgresql.url, drop.replace("'comity'", f"'{schema.name}'").encode())
+    assert schema.functions() == []
+    assert schema.stored_routines_used_by(engine) == set()
+    engine._routines._next_creation_s -= 3600
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+
+
+def test_function_that_another_role_has_made_again_is_never_called(postgresql, schema):
+    postgresql.sql(f"GRANT ALL ON SCHEMA {schema.name} TO stranger")
+    engine = schema.connect()
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    copies = ";".join(schema.functions("pg_get_functiondef(oid)"))
+    postgresql.sql(f"DROP FUNCTION {', '.join(schema.functions())}; SET ROLE stranger; {copies}")
+    assert schema.stored_routines_used_by(engine) == schema.stored_routines_used_by(schema.connect()) == set()
+    assert set(schema.functions("proowner::regrole::text")) == {"stranger"}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_used"),
+    [
+        ("ALTER FUNCTION {} OWNER TO stranger", False),
+        ("ALTER FUNCTION {} OWNER TO postgres", True),
+        ("ALTER FUNCTION {} SECURITY DEFINER", False),
+        ("REVOKE ALL ON FUNCTION {} FROM PUBLIC, comity", False),
+        ("UPDATE pg_proc SET prosrc = 'BEGIN END' WHERE oid = '{}'::regprocedure", False),
+    ],
+)
+def test_changed_function_is_used_only_if_it_can_be_trusted(postgresql, schema, change, is_used):
+    postgresql.sql(change.format(schema.functions()[0]))
+    assert EVERY_ROUTINE - schema.stored_routines_used_by(schema.connect()) == (
+        set() if is_used else {"commit"}
+    )
+
+
+def test_dump_that_another_role_has_restored_works(postgresql, schema):
+    programs, url = find_bin_directory(), postgresql.url
+    dump = subprocess.check_output([programs / "pg_dump", "--no-owner", "--no-acl", "-n", schema.name, url])
+    engine = schema.connect()
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    postgresql.sql(f"DROP SCHEMA {schema.name} CASCADE; GRANT CREATE ON DATABASE postgres TO stranger")
+    psql(url.replace("comity@", "stranger@"), dump)
+    for objects in ("SCHEMA", "ALL TABLES IN SCHEMA"):
+        postgresql.sql(f"GRANT ALL ON {objects} {schema.name} TO comity")
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    assert schema.stored_routines_used_by(schema.connect()) == EVERY_ROUTINE
+    assert schema.stored_routines_used_by(schema.connect("stranger")) == EVERY_ROUTINE
+
+
+def test_renamed_schema_gets_new_functions(postgresql, schema):
+    postgresql.sql(f"ALTER SCHEMA {schema.name} RENAME TO renamed")
+    schema.name = "renamed"
+    assert schema.stored_routines_used_by(schema.connect()) == EVERY_ROUTINE
+
+
+def test_trigger_that_needs_the_search_path_keeps_working(postgresql, schema):
+    postgresql.sql(
+        f"""SET search_path = {schema.name}; SET ROLE comity; CREATE TABLE audit ();
+        CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO audit DEFAULT VALUES; RETURN NULL; END';
+        CREATE TRIGGER audit AFTER INSERT ON comity_rows EXECUTE FUNCTION audit()"""
+    )
+    assert schema.stored_routines_used_by(schema.connect()) == set()
+    assert postgresql.sql(f"SELECT count(*) FROM {schema.name}.audit") == [(1,)]
+
+
+@pytest.mark.parametrize(("name", "used"), [('"My-app"', EVERY_ROUTINE), ('"it\'s$$%(name)s"', set())])
+def test_any_schema_name_works(make_schema, name, used):
+    schema = make_schema(name)
+    assert schema.stored_routines_used_by(schema.connect()) == used
