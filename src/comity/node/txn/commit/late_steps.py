@@ -30,6 +30,8 @@ class LateSteps:
     retries: Retries
     _steps: dict[Transaction, bool] = field(default_factory=dict)
     """For each of them, whether its step may commit it."""
+    deadline_ns: int = NEVER
+    """When `time_out` is due. It is stored, because progress elsewhere postpones deadlines without notice."""
 
     def begin(self, txns: Iterable[Transaction], may_commit: bool) -> None:
         """Start a step. Whoever handles its result must call `end`, and skip the answered transactions."""
@@ -39,21 +41,17 @@ class LateSteps:
                 may_commit and txn.request.awaits_outcome(self.context)
             ):
                 self._steps[txn] = may_commit
-                self.context.timers.invalidate(TimerId.TRANSACTIONS)
+                self._check_by(txn.request.began_ns)
 
     def end(self, txns: Iterable[Transaction]) -> None:
         """End a step."""
         for txn in txns if self._steps else ():
-            if self._steps.pop(txn, None) is not None:
-                self.context.timers.invalidate(TimerId.TRANSACTIONS)
+            self._steps.pop(txn, None)
 
-    @property
-    def deadline_ns(self) -> int:
-        """When `time_out` is due."""
-        if not self._steps:
-            return NEVER
-        oldest_ns = min([txn.request.began_ns for txn in self._steps])
-        return self.context.deadlines.started_ns(oldest_ns) + self.context.request_timeout_ns
+    def _check_by(self, began_ns: int) -> None:
+        due_ns = self.context.deadlines.started_ns(began_ns) + self.context.request_timeout_ns
+        self.deadline_ns = min(self.deadline_ns, due_ns)
+        self.context.timers.invalidate(TimerId.TRANSACTIONS)
 
     def time_out(self) -> None:
         """Answer the transactions whose deadline has passed."""
@@ -64,3 +62,6 @@ class LateSteps:
                 self.retries.time_out(txn, is_prepared=True)
             elif may_commit is not None and not txn.request.done:
                 self.retries.fail(txn, NO_QUORUM)
+        self.deadline_ns = NEVER
+        if self._steps:
+            self._check_by(min([txn.request.began_ns for txn in self._steps]))
