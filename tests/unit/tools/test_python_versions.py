@@ -1,7 +1,7 @@
 """`make` and `tools/environment.py` accept exactly the Python versions that the package declares."""
 
+import os
 import shlex
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -41,8 +41,18 @@ def plan_of_make_up(directory, supported, *arguments):
     (directory / "python3").chmod(0o755)
     for name in supported:
         (directory / name).symlink_to(sys.executable)
-    command = [shutil.which("make"), "-n", "up", f"VENV={directory}/venv", *arguments]
-    environment = {"PATH": str(directory)}
+    # The PATH has nothing else.
+    command = [
+        "sh",
+        "-c",
+        'make=$(command -v make); PATH=$0 exec "$make" "$@"',
+        directory,
+        "-n",
+        "up",
+        f"VENV={directory}/venv",
+        *arguments,
+    ]
+    environment = {"PATH": os.environ["PATH"]}
     return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
 
