@@ -184,6 +184,8 @@ class MemoryReclaimer:
         self._connection_bytes = connection_bytes
         self._announce, self._cached_bytes, self._buffer_bytes = announce, cached_bytes, buffer_bytes
         self._has_garbage = self._is_count_due = False
+        self._is_trim_due = False
+        """Whether the last trim may have come during a burst, whose memory was still in use."""
         self._urgent_due_s = self._checked_s = now_s
         self._due_s = now_s + RECLAIM_INTERVAL_S
         self._allocated = _allocated()
@@ -201,8 +203,10 @@ class MemoryReclaimer:
             return
         began_s = time.thread_time()
         # Counting the allocations takes milliseconds, so the size of the process comes first.
-        needs_trim = is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes
-        self._is_count_due |= needs_trim
+        is_larger = is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes
+        needs_trim = is_larger or self._is_trim_due
+        self._is_trim_due = is_larger or (self._is_trim_due and has_large_requests)
+        self._is_count_due |= is_larger
         if not has_large_requests or now_s - self._checked_s >= MAX_POSTPONEMENT_S:
             self._checked_s = now_s
             if self._has_garbage or (self._is_count_due and self._has_grown(is_urgent)):

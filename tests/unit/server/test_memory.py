@@ -26,7 +26,7 @@ from comity.units import MIB
         ("resident", 0, 1),
     ],
 )
-def test_reclaimer_acts_once_on_each_kind_of_growth(
+def test_reclaimer_acts_on_each_kind_of_growth_and_then_rests(
     monkeypatch: pytest.MonkeyPatch, grown: str, collections: int, trims: int
 ) -> None:
     sizes = {"blocks": 1000, "heap": 1000, "resident": 1000}
@@ -39,9 +39,24 @@ def test_reclaimer_acts_once_on_each_kind_of_growth(
     sizes.update(dict.fromkeys(grown.split(), 1600))
     reclaimer.poll(RECLAIM_INTERVAL_S - 1)
     assert (collect.call_count, trim.call_count) == (0, 0)
-    for now_s in (RECLAIM_INTERVAL_S, 1e6):
+    for now_s, repeats in ((RECLAIM_INTERVAL_S, 1), (1e6, 2), (2e6, 2)):
         reclaimer.poll(now_s)
-        assert (collect.call_count, trim.call_count) == (collections, trims)
+        assert (collect.call_count, trim.call_count) == (collections, repeats * trims)
+
+
+@pytest.mark.parametrize("passes", [[False], [True], [True, True, True]])
+def test_memory_of_a_burst_comes_back_although_passes_ran_during_it(monkeypatch, passes):
+    sizes = {"used": 1000, "resident": 1000}
+    monkeypatch.setattr(memory, "trim_heap", lambda: sizes.update(resident=sizes["used"]))
+    monkeypatch.setattr(memory, "_allocated", lambda: (1000, 1000))
+    monkeypatch.setattr(memory, "resident_bytes", lambda: sizes["resident"])
+    reclaimer = MemoryReclaimer(0.0)
+    sizes.update(used=3000, resident=3000)
+    for number, has_large_requests in enumerate(passes, 1):
+        reclaimer.poll(number * 1e6, has_large_requests=has_large_requests)
+    sizes["used"] = 1000
+    reclaimer.poll(1e7)
+    assert sizes["resident"] == 1000
 
 
 @pytest.mark.parametrize(
