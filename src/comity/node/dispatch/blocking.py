@@ -98,6 +98,10 @@ Finish = Callable[[list[bytes]], list[bytes] | None]
 """See `ClientRequest.finish`."""
 
 
+def _unchanged(replies: list[bytes]) -> list[bytes]:
+    return replies
+
+
 def _is_worker(waiter: Waiter) -> bool:
     """Return whether a client from another process waits for a job."""
     return waiter.request.info.name in WORK_LABELS and bool(waiter.request.connection.address)
@@ -694,6 +698,9 @@ class BlockedClients(Commands):
     def _finish(self, waiter: Waiter) -> None:
         """Mark a waiter as finished, remove it from all tables, and pass on a wake-up that it holds."""
         waiter.finished = True
+        if waiter.request.finish is not None and not waiter.in_flight:
+            # Leave no reference cycle. With None, the request would pass for an ordinary command.
+            waiter.request.finish = _unchanged
         number = waiter.request.connection.number
         if self.waiters.get(number) is waiter:
             del self.waiters[number]

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
+
+from comity.node.dispatch.waiters import Waiter
 
 
 @pytest.fixture(scope="module")
@@ -283,3 +287,27 @@ def test_push_does_not_wake_a_client_for_which_the_key_is_the_destination(cluste
     cluster.call(2, ("RPUSH", "a", "y"))
     cluster.run(20)
     assert cluster.received(1, mover) == b"$1\r\ny\r\n"
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.parametrize("end", ["served", "timeout", "disconnect"])
+@pytest.mark.parametrize(
+    ("command", "write"), [("BLPOP l 0.1", "RPUSH l a"), ("XREAD BLOCK 100 STREAMS s $", "XADD s * f v")]
+)
+def test_ended_wait_is_freed_without_a_collection(
+    cluster: Cluster, node: int, end: str, command: str, write: str
+) -> None:
+    """A long wait makes its objects old, and a server seldom collects those."""
+    gc.collect(0)
+    gc.disable()
+    try:
+        connection = blocked_client(cluster, node, *command.split())
+        assert any(isinstance(each, Waiter) for each in gc.get_objects(0))
+        if end == "served":
+            cluster.call(2, tuple(write.split()))
+        elif end == "disconnect":
+            cluster.hosts[node].client_input.on_disconnect(connection)
+        cluster.run(200)
+        assert not any(isinstance(each, Waiter) for each in gc.get_objects(0))
+    finally:
+        gc.enable()
