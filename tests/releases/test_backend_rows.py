@@ -2,12 +2,15 @@
 
 import json
 from base64 import b64decode
+from hashlib import sha1
 from pathlib import Path
 
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
+from tests.support.shared_processes import SharedProcesses
 
 from comity.formats.versions import SUPPORTED, Formats
+from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
 from comity.node.groups.external.layout import DIVIDED
 from comity.protocols.engine.contract import Row
 
@@ -75,3 +78,18 @@ def test_rows_are_read_changed_and_migrated(name):
     assert change_and_count_divided_keys() == 5
     cluster.migrate("ALTER far REPLICATION raft")
     assert_replies()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "path", sorted(Path(__file__).parent.glob("scripts/*.json")), ids=lambda path: path.stem
+)
+def test_stored_scripts_are_listed_and_run(path):
+    fixture = json.loads(path.read_text())
+    world = SharedProcesses(version=fixture["format"])
+    rows = [Row(bytes.fromhex(place), bytes.fromhex(value), 1) for place, value in fixture["rows"].items()]
+    world.engine.rows[MESSAGES_PREFIX + next(iter(world.spaces))] = {row.place: row for row in rows}
+    shas = [sha1(text).hexdigest() for text in (b"return 1", b"return 2")]
+    client = world.start()[0].client(("SCRIPT", "EXISTS", *shas), *[("EVALSHA", sha, 0) for sha in shas])
+    world.wait(lambda: len(client.replies) == 3)
+    assert client.replies == [[1, 1], 1, 2]
