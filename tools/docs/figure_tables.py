@@ -7,6 +7,7 @@ from functools import partial
 from statistics import median
 from typing import Any, NamedTuple
 
+from benchmarks.latency import QUANTILES
 from benchmarks.rows import BY_NAME
 from benchmarks.scale.choices import PAIRS
 
@@ -43,6 +44,15 @@ def _throughput(output: Any, omitted: Collection[str] = ()) -> Rows:
         for system, cell in systems.items():
             title = BY_NAME[row].title if system == "comity" else ""
             yield [title, system, _rates(cell), cell["p50_ms"], cell["p99_ms"], cell["cpu_s_per_100k"] * 10]
+
+
+def _latency(output: Any) -> Rows:
+    yield ["Request", "System", "p50 (ms)", "p99 (ms)", "p99.9 (ms)", "Longest (ms)"]
+    for kind in ("write", "read"):
+        for system, rounds in output.items():
+            p50, p99, p999, longest = ([each[kind][name] for each in rounds] for name in QUANTILES)
+            title = kind.capitalize() if system == "comity" else ""
+            yield [title, system, median(p50), median(p99), p999, median(longest)]
 
 
 def _applications(output: Any) -> Rows:
@@ -140,6 +150,7 @@ TABLES = {
         _FOLDER,
         partial(_throughput, omitted=HEADLINE_ROWS),
     ),
+    "latency": Table("benchmarks.latency", _FILE, _latency),
     "applications": Table("benchmarks.cliffs --only '^production'", _FILE, _applications),
     "frameworks": Table("benchmarks.applications --only '^(BullMQ|Django), . shards?$'", _FILE, _frameworks),
     "nodes": Table("benchmarks.scale --only nodes", _FILE, _nodes),
