@@ -218,7 +218,10 @@ def verify(name: str, last: int, read: Callable[[int, int], bytes]) -> Iterator[
 
 
 def read_frames(
-    first: FramePosition, read: Callable[[str, int, int], bytes], decrypt: CipherFunction | None
+    first: FramePosition,
+    read: Callable[[str, int, int], bytes],
+    decrypt: CipherFunction | None,
+    min_read_bytes: int = VERIFY_BYTES,
 ) -> Iterator[tuple[FramePosition, int, list[LogRecord]]]:
     """Yield the position, size and records of each frame from `first` on, across segments. `read` returns the
     bytes at (file name, offset, size). Raise `CorruptLog` at damage, and at the end of the log.
@@ -230,7 +233,7 @@ def read_frames(
         nonlocal start, data
         if at + size > start + len(data):
             rest = data[at - start :]
-            start, data = at, rest + read(name, at + len(rest), max(size - len(rest), VERIFY_BYTES))
+            start, data = at, rest + read(name, at + len(rest), max(size - len(rest), min_read_bytes))
         return data[at - start : at - start + size]
 
     while True:

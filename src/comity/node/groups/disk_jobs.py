@@ -26,7 +26,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Job
 from comity.node.storage.health import DiskHealth
-from comity.node.storage.segment_cache import SegmentCache
+from comity.node.storage.segment_cache import SegmentCache, cache_bytes
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.replica.logged import LoggedCore
@@ -565,7 +565,8 @@ class StorageJobs:
 
     def segment_cache(self) -> SegmentCache:
         """Return the cache for a scan of the WAL's segments that begins now."""
-        self._segment_cache = self._segment_cache or SegmentCache(self.wal)
+        if self._segment_cache is None:
+            self._segment_cache = SegmentCache(self.wal, cache_bytes(self.context.bounds.log_bytes))
         self._segment_cache_until_ns = self.context.now_ns + SEGMENT_CACHE_NS
         self._reschedule()
         return self._segment_cache

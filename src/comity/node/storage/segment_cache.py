@@ -17,10 +17,11 @@ from comity.formats.wal import FramePosition, read_frames
 from comity.node.storage.wal import WriteAheadLog
 from comity.units import MIB
 
-CACHE_BYTES = 32 * MIB
-"""The limit on the weight of the cached records. Only a single stretch can exceed it."""
-STRETCH_BYTES = 2 * MIB
-"""A stretch ends with the frame that gives it this weight, or with its segment."""
+MIN_CACHE_BYTES, MAX_CACHE_BYTES = MIB, 32 * MIB
+STRETCHES_PER_CACHE = 16
+"""A stretch ends with the frame that gives it this part of the cache's weight, or with its segment."""
+READS_PER_STRETCH = 32
+"""What is read beyond a stretch is wasted, and short records fill one with a fraction of its weight."""
 FRAME_WEIGHT_BYTES, RECORD_WEIGHT_BYTES = 384, 160
 """The weight that the time to decode a frame, and the memory of a record's objects, add to their size."""
 MAX_OUTLINED_GROUPS = 32_768
@@ -28,6 +29,11 @@ MAX_OUTLINED_GROUPS = 32_768
 
 Records = dict[int, list[tuple[int, bytes]]]
 """For each group, the index and data of its records in the order of the WAL."""
+
+
+def cache_bytes(log_bytes: int) -> int:
+    """Return the size of the cache for `NodeLimits.log_bytes`, which follows the memory budget."""
+    return min(MAX_CACHE_BYTES, max(MIN_CACHE_BYTES, log_bytes // 4))
 
 
 class Outline(NamedTuple):
@@ -46,8 +52,10 @@ class Outline(NamedTuple):
 class SegmentCache:
     """Stretches by the sequence of their first frame. Only storage jobs use it, one at a time."""
 
-    def __init__(self, wal: WriteAheadLog) -> None:
+    def __init__(self, wal: WriteAheadLog, max_bytes: int) -> None:
         self._wal = wal
+        self.max_bytes = max_bytes
+        """The limit on the weight of the cached records. Only a single stretch can exceed it."""
         self._outlines: OrderedDict[int, Outline] = OrderedDict()
         self._outlined_groups = 0
         self._stretches: OrderedDict[int, tuple[Outline, Records]] = OrderedDict()
@@ -76,7 +84,7 @@ class SegmentCache:
         return outline, records
 
     def _make_room(self, weight_bytes: int) -> None:
-        while self._stretches and self.weight_bytes + weight_bytes > CACHE_BYTES:
+        while self._stretches and self.weight_bytes + weight_bytes > self.max_bytes:
             _, (outline, _) = self._stretches.popitem(last=False)
             self.weight_bytes -= outline.weight_bytes
 
@@ -94,7 +102,9 @@ class SegmentCache:
         assert kept is not None
         records: Records = {}
         following, weight_bytes = start, 0
-        frames = read_frames(start, kept.store.read, None if cipher is None else cipher.decrypt)
+        stretch_bytes = self.max_bytes // STRETCHES_PER_CACHE
+        decrypt = None if cipher is None else cipher.decrypt
+        frames = read_frames(start, kept.store.read, decrypt, stretch_bytes // READS_PER_STRETCH)
         try:
             for position, size, found in frames:
                 if weight_bytes and not position.offset:  # Scans that start here share its stretches.
@@ -104,7 +114,7 @@ class SegmentCache:
                     records.setdefault(group, []).append((index, data))
                 following = FramePosition(position.segment, position.offset + size, position.sequence + 1)
                 weight_bytes += size + FRAME_WEIGHT_BYTES + RECORD_WEIGHT_BYTES * len(found)
-                if weight_bytes >= STRETCH_BYTES:
+                if weight_bytes >= stretch_bytes:
                     break
         except CorruptLog:
             if not weight_bytes:  # Otherwise it concerns only the scans that go further.

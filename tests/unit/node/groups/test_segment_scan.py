@@ -60,13 +60,13 @@ class Shard:
 class History:
     """An encrypted WAL of several shards, with replaced and copied entries, and with rotated keys."""
 
-    def __init__(self, rng, shards=4, frames=80, segment_bytes=1500):
+    def __init__(self, rng, shards=4, frames=80, segment_bytes=1500, cache_bytes=1 << 20):
         self.wal, self.store, keys = WriteAheadLog(), MemorySegmentStore({}, {}), {1: bytes(32)}
         self.wal.cipher = Cipher(keys, bytes(64), bytes(NONCE_PREFIX_BYTES))
         self.wal.keep_segments_in(self.store)
         self.wal.kept.limits = KeepLimits(0, NEVER, NEVER, NEVER)
         self.shards = [Shard(self.wal, number) for number in range(shards)]
-        self.cache = segment_cache.SegmentCache(self.wal)
+        self.cache = segment_cache.SegmentCache(self.wal, cache_bytes)
         self.read_bytes, self._read, self.store.read = 0, self.store.read, self.read
         self.rng, self.segment_bytes = rng, segment_bytes
         for _ in range(frames):
@@ -103,7 +103,7 @@ class History:
         scan = segment_scan.SegmentScan(cache, shard.number, shard.backlog, run, after, 300)
         while not (scan.page.entries or scan.error):
             scan.step()
-            assert cache.weight_bytes <= segment_cache.CACHE_BYTES or len(cache._stretches) == 1
+            assert cache.weight_bytes <= cache.max_bytes or len(cache._stretches) == 1
             assert sum(each.size for each in cache._outlines.values()) <= segment_cache.MAX_OUTLINED_GROUPS
         if found := scan.page.entries:
             scan.leave_bookmarks()
@@ -112,18 +112,12 @@ class History:
         return len(found)
 
 
-def set_sizes(monkeypatch, cache_bytes):
-    monkeypatch.setattr(segment_cache, "CACHE_BYTES", cache_bytes)
-    monkeypatch.setattr(segment_cache, "STRETCH_BYTES", cache_bytes // 16)
-    monkeypatch.setattr(segment_scan, "STEP_BYTES", cache_bytes // 4)
-
-
 @pytest.mark.parametrize("seed", range(20))
 def test_scans_find_exactly_the_applied_entries_and_no_others_after_a_loss(monkeypatch, seed):
     rng = random.Random(seed)
-    set_sizes(monkeypatch, rng.choice((4, 20_000, 100_000, 1 << 20)))
+    cache_bytes = rng.choice((4, 20_000, 100_000, 1 << 20))
     monkeypatch.setattr(segment_cache, "MAX_OUTLINED_GROUPS", rng.choice((1, 40, 10_000)))
-    history = History(rng)
+    history = History(rng, cache_bytes=cache_bytes)
     assert any(shard.reversals for shard in history.shards)
     reads = [(shard, after) for shard in history.shards for after in range(shard.applied.last)]
     rng.shuffle(reads)
@@ -137,15 +131,13 @@ def test_scans_find_exactly_the_applied_entries_and_no_others_after_a_loss(monke
         del data[rng.choice((0, rng.randrange(len(data)))) :]
     for shard, after in reads[:50]:
         history.read_page(shard, after)
-    history.cache = segment_cache.SegmentCache(history.wal)
+    history.cache = segment_cache.SegmentCache(history.wal, cache_bytes)
     assert not all(history.read_page(shard, after) for shard, after in reads)
 
 
 @pytest.mark.parametrize("slow_shards", [0, 1])
-def test_shards_share_one_pass_and_a_slow_one_takes_its_own(monkeypatch, slow_shards):
-    set_sizes(monkeypatch, 400_000)
-    monkeypatch.setattr("comity.formats.wal.VERIFY_BYTES", 100)
-    history = History(random.Random(0), shards=16, frames=400, segment_bytes=50_000)
+def test_shards_share_one_pass_and_a_slow_one_takes_its_own(slow_shards):
+    history = History(random.Random(0), shards=16, frames=400, segment_bytes=50_000, cache_bytes=400_000)
     files = [*history.store.live.values(), *(data for data, _ in history.store.kept.values())]
     for shards in history.shards[slow_shards:], history.shards[:slow_shards]:
         done = dict.fromkeys(shards, 0)

@@ -10,15 +10,15 @@ import msgspec
 
 from comity.formats.errors import CorruptLog
 from comity.formats.wal import FramePosition
-from comity.node.storage.segment_cache import CACHE_BYTES, SegmentCache
+from comity.node.storage.segment_cache import SegmentCache
 from comity.replica.logged.log import Log
 from comity.replica.logged.messages import Entry
 from comity.replica.logged.recovery import Appended
 from comity.replica.logged.segment_backlog import Run, SegmentBacklog
 
-STEP_BYTES = CACHE_BYTES // 4
-"""After stretches of this weight, a storage job reads no more from the disk, so that flushes can run. It goes
-on through the cache, so a group that is behind catches up with the others.
+STEPS_PER_CACHE = 4
+"""After stretches of this part of the cache's weight, a storage job reads no more from the disk, so that
+flushes can run. It goes on through the cache, so a group that is behind catches up with the others.
 """
 
 _decode_entry = msgspec.msgpack.Decoder(Appended).decode
@@ -53,7 +53,7 @@ class SegmentScan:
                     self._first_position = self._position
                 outline = cache.outline(self._position)
                 if outline is None or outline.highest_index_by_group.get(self._group, 0) > self.page.last:
-                    if scanned_bytes >= STEP_BYTES and not cache.has(self._position):
+                    if scanned_bytes >= cache.max_bytes // STEPS_PER_CACHE and not cache.has(self._position):
                         return
                     outline, records = cache.stretch(self._position)
                     if self._collect(records.get(self._group, [])):
