@@ -34,6 +34,7 @@ WARNINGS = frozenset(
         "messages need transactions",
         "move given up",
         "no audit log",
+        "quota is unknown",
         "scripts are not shared",
         "waiting for the backend",
         "nothing heard of the control group: nobody's rights are honoured",

@@ -24,6 +24,10 @@ MESSAGES = {
     "messages are shared again": "Exchange of messages through the backend has resumed",
     "messages missed": "Disconnected the subscribers, which may have missed messages of other processes",
     "messages need transactions": "Backend driver has no transactions, so Pub/Sub stays within this process",
+    "quota is unknown": (
+        "Cannot learn how full the backend is, so Pub/Sub could fill it; for etcd, allow access to its "
+        "/metrics or end the URL with ?quota-backend-bytes=NUMBER"
+    ),
     "scripts are not shared": "Cannot store scripts in the backend, so other processes may lack them",
     "scripts are shared again": "Scripts are stored in the backend again",
     "backend has other keys": "External backend has other keys of a keyspace with this name",

@@ -84,7 +84,7 @@ def test_user_without_the_root_role_learns_the_quota_and_the_size(etcd, monkeypa
                 assert 0 < use.used_bytes < MIB
                 assert use.quota_bytes == quota_bytes
     with closing(connect(f"{url}?quota-backend-bytes=-1", trusted=True)) as driver:
-        assert driver.quota_use() is None
+        assert driver.quota_use().quota_bytes == -1
 
 
 @pytest.mark.parametrize("parameter", ["quota-backend-bytes=0", "quota-backend-bytes=2GB", "quota=1"])

@@ -255,7 +255,8 @@ class Findings(NamedTuple):
 class QuotaUse(NamedTuple):
     """The result of a driver's optional method `quota_use`, which returns None if it cannot tell.
 
-    `used_bytes` includes old revisions and other applications' data. At `quota_bytes`, all writes fail.
+    `used_bytes` includes old revisions and other applications' data. At `quota_bytes`, all writes fail. It is
+    negative if there is no quota.
     """
 
     used_bytes: int

@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 import re
 import ssl
+import time
 from contextlib import closing
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 
 from comity.units import MIB
 
@@ -23,10 +24,19 @@ def read_gauges(address: str, secure: bool) -> dict[str, int]:
     try:
         with closing(_connection(address, secure)) as connection:
             connection.request("GET", "/metrics")
-            page = connection.getresponse().read(MAX_PAGE_BYTES).decode(errors="replace")
-    except (OSError, HTTPException):
+            page = _read_page(connection.getresponse())
+    except (OSError, HTTPException, UnicodeError):  # The last is for a host name with an empty label.
         return {}
     return {name: int(float(value)) for name, value in GAUGE.findall(page)}
+
+
+def _read_page(response: HTTPResponse) -> str:
+    """Return as much as arrives in time. The socket's timeout starts again with every byte."""
+    page, deadline_s = bytearray(), time.monotonic() + TIMEOUT_S
+    with response:
+        while time.monotonic() < deadline_s and (part := response.read1(MAX_PAGE_BYTES - len(page))):
+            page += part
+    return page.decode(errors="replace")
 
 
 def _connection(address: str, secure: bool) -> HTTPConnection:

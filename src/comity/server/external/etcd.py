@@ -44,8 +44,8 @@ from comity.server.external._etcd_metrics import IN_USE, QUOTA, read_gauges
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
 QUOTA_PARAMETER = re.compile(r"quota-backend-bytes=(-1|[1-9][0-9]{0,18})")
-QUOTA_INTERVAL_S = 60
-"""How often a member is asked for its quota, which a restart can change."""
+QUOTA_INTERVAL_S, QUOTA_RETRY_S = 60, 5
+"""How often a member is asked for its quota, which a restart can change, and how often until it has told."""
 GRPC_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", ANSWER_BYTES),
     ("grpc.enable_retries", 0),
@@ -112,7 +112,7 @@ class Member:
         """Return the member's quota as last seen. It is 0 if unknown, and negative if there is none."""
         if time.monotonic() >= self._quota_due_s:
             self._quota_bytes = read_gauges(self.address, self.secure).get(QUOTA, self._quota_bytes)
-            self._quota_due_s = time.monotonic() + QUOTA_INTERVAL_S
+            self._quota_due_s = time.monotonic() + (QUOTA_INTERVAL_S if self._quota_bytes else QUOTA_RETRY_S)
         return self._quota_bytes
 
 
@@ -488,14 +488,14 @@ class Etcd:
         return not found.more
 
     def quota_use(self) -> QuotaUse | None:
-        """Return how much of its quota the current member uses, or None if it has none or does not tell.
+        """Return how much of its quota the current member uses, or None if it does not tell.
 
         etcd compares the size of its file with the quota. But it reuses the pages that a compaction frees, so
         only those in use count here.
         """
         member = self._member
         if (quota_bytes := self._given_quota_bytes or member.read_quota_bytes()) <= 0:
-            return None
+            return QuotaUse(0, quota_bytes) if quota_bytes else None
         try:
             return QuotaUse(self._status().dbSizeInUse, quota_bytes)
         except Rejected:

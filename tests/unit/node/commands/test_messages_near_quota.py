@@ -5,8 +5,10 @@ import random
 import pytest
 from tests.support.shared_processes import FAULTS, SharedProcesses
 from tests.support.tracking_caches import FRESH, KEY, Cache, Cell, Line, Processes
+from tests.support.verdicts import reports_of
 
 from comity.formats.versions import WITH_SHARED_SCRIPTS
+from comity.node.status.verdict import judge
 from comity.protocols.engine.contract import Full, QuotaUse
 from comity.simulator.runtime.external_backend import ETCD, SimulatedEngine
 from comity.units import MIB
@@ -117,6 +119,30 @@ def test_heartbeats_counts_and_scripts_take_no_space_and_nobody_is_taken_for_dea
     world.wait(lambda: second.ask("PUBSUB", "NUMSUB", "other") == [b"other", 1])
     assert second.ask("EVALSHA", loader.replies[0], "0") == 7
     assert not subscriber.is_closed
+
+
+@pytest.mark.parametrize("follows_outage", [False, True])
+def test_status_names_the_quota_while_messages_are_dropped(world, follows_outage):
+    first, _ = world.start(2)
+    first.fault = lambda: "refused" if follows_outage else ""
+    world.run(1500)
+    first.fault = lambda: ""
+    wait_for_pause(world, first)
+    world.run(12_000)
+    (problem,) = judge(reports_of(first)).problems
+    assert problem.name == "task-failing"
+    assert "75% of the backend's quota" in str(problem)
+
+
+@pytest.mark.parametrize(("use", "warnings"), [(None, 1), (QuotaUse(0, -1), 0), (QuotaUse(0, MIB), 0)])
+def test_unknown_quota_is_logged_once_and_drops_nothing(world, use, warnings):
+    world.engine.quota_use = lambda: use
+    first, second = world.start(2)
+    subscriber = second.client(SUBSCRIBE)
+    world.run(3000)
+    publish(first, "sent")
+    world.wait(lambda: subscriber.messages == [b"sent"], 500)
+    assert [event for _, event, _ in first.notes].count("quota is unknown") == warnings
 
 
 def test_blocked_client_wakes_while_messages_are_dropped(world):

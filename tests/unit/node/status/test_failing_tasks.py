@@ -47,7 +47,7 @@ ABOUT_NO_TASK = (
     *("a replica has voted twice", "peer message refused", "gray failure", "messages missed"),
     # The start
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
-    "messages need transactions",
+    *("messages need transactions", "quota is unknown"),
     # Work that is done
     *("file restored", "siblings dropped", "torn end of the log cut"),
     "kept log is unreadable",  # The segment is given up, and a snapshot replaces it.

@@ -25,11 +25,11 @@ import msgspec
 
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.groups.processes.logs import HEARTBEAT_NS, RETENTION_NS, LogReader, LogWriter
-from comity.node.groups.processes.quota import QuotaChecks, find_shortage
+from comity.node.groups.processes.quota import QuotaChecks, find_shortage, read_quota_use
 from comity.node.groups.processes.rows import Log, MessageRows, Poll, Process
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
-from comity.protocols.engine.contract import ABSENT, Engine, EngineError
+from comity.protocols.engine.contract import ABSENT, Engine, EngineError, QuotaUse
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -105,7 +105,7 @@ class Exchange:
         self._interval_ns = LONE_INTERVAL_NS
         """The time from the start of the last round to the next."""
         self._is_in_round = self._is_leaving = self._owes_state = self._has_started_over = False
-        self._quota = QuotaChecks()
+        self._quota, self._has_warned_of_quota = QuotaChecks(), False
         self._told_of_gap: set[bytes] = set()
         """The processes to which the log has shown a gap since its last batch."""
         self._timer = context.timers.register(TimerId.PROCESS_EXCHANGE, self._begin_round)
@@ -160,13 +160,16 @@ class Exchange:
         positions = {name: each.position for name, each in self._readers.items() if each.position is not None}
         poll = partial(self._rows.poll, self._writer.id, positions)
         if self.others and self._quota.is_due(self._began_ns):
-            self._call(lambda engine: (find_shortage(engine), poll(engine)), self._on_checked)
+            self._call(lambda engine: (read_quota_use(engine), poll(engine)), self._on_checked)
         else:
             self._call(poll, self._on_polled)
 
-    def _on_checked(self, result: tuple[str, Poll]) -> None:
-        shortage, poll = result
-        self._quota.record(shortage, self.context.now_ns)
+    def _on_checked(self, result: tuple[QuotaUse | None, Poll]) -> None:
+        use, poll = result
+        if use is None and not self._has_warned_of_quota:
+            self.context.log_event("quota is unknown")
+        self._has_warned_of_quota = use is None
+        self._quota.record(find_shortage(use), self.context.now_ns)
         self._on_polled(poll)
 
     def _on_polled(self, poll: Poll) -> None:
@@ -303,7 +306,8 @@ class Exchange:
         self._retry_later(str(error) or type(error).__name__)
 
     def _retry_later(self, reason: str) -> None:
-        if not self.error:
+        # A shortage can outlast by far the outage that it follows, so it replaces that reason.
+        if not self.error or (reason == self._quota.shortage and reason != self.error):
             self.context.log_event("messages are not shared", reason=reason)
         self._is_in_round, self.error = False, reason
         self.contents.on_round_ended()

@@ -16,10 +16,15 @@ HOLD_NS = 5 * SECOND_NS
 """How long a shortage counts after it was last seen, because the size wavers by a few pages."""
 
 
-def find_shortage(engine: Engine) -> str:
-    """Return why the rest of the backend's quota is kept for keys, or "". This blocks."""
-    use: QuotaUse | None = getattr(engine, "quota_use", lambda: None)()
-    if use is None or 100 * use.used_bytes <= MAX_PERCENT * use.quota_bytes:
+def read_quota_use(engine: Engine) -> QuotaUse | None:
+    """Return None if the backend may have a quota, but does not tell. This blocks."""
+    use: QuotaUse | None = getattr(engine, "quota_use", lambda: QuotaUse(0, -1))()
+    return use
+
+
+def find_shortage(use: QuotaUse | None) -> str:
+    """Return why the rest of the backend's quota is kept for keys, or ""."""
+    if use is None or use.quota_bytes < 0 or 100 * use.used_bytes <= MAX_PERCENT * use.quota_bytes:
         return ""
     return (
         f"over {MAX_PERCENT}% of the backend's quota of {use.quota_bytes} bytes is in use, and the rest is "
@@ -29,7 +34,7 @@ def find_shortage(engine: Engine) -> str:
 
 @dataclass(eq=False)
 class QuotaChecks:
-    """When a process calls `find_shortage`, and what it has found."""
+    """When a process calls `read_quota_use`, and what it has found."""
 
     shortage: str = ""
     unchecked_bytes: int = 0

@@ -15,7 +15,7 @@ from typing import cast
 import msgspec
 
 from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
-from comity.node.groups.processes.quota import find_shortage
+from comity.node.groups.processes.quota import find_shortage, read_quota_use
 from comity.protocols.engine.contract import (
     ANY,
     Commit,
@@ -81,7 +81,7 @@ class ScriptRows:
         kept = _kept([*others, new], MAX_SCRIPTS, MAX_BYTES)
         if new not in kept:
             return True
-        if shortage := find_shortage(engine):
+        if shortage := find_shortage(read_quota_use(engine)):
             raise Full(shortage)
         displaced, room = [each for each in others if each not in kept], abilities.transaction_rows - 2
         rows = [Row(TEXTS + each.sha, None, ANY) for each in displaced[:room]]
