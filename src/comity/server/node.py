@@ -7,6 +7,7 @@ import dataclasses
 import importlib
 import os
 import secrets
+import signal
 import socket
 import sys
 import time
@@ -541,8 +542,6 @@ def serve(
     data, and with `charters_only` if it has charters and a data directory and has failed. That start needs a
     new process image, because any leftover iterator or thread keeps the storage engine open in this one.
     """
-    import signal
-
     import uvloop
 
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -561,6 +560,8 @@ def serve(
         # A Byzantine node in the metadata group can make this node fail, again at every start.
         can_fall_back = settings.charters and settings.engine != "memory" and not settings.charters_only
         try:
+            if settings.backend:  # It may wait for a connection forever, and has nothing to save.
+                _on_stop_request(sys.exit, parent_fd)
             driver = await node.open()
             loop = asyncio.get_running_loop()
 
@@ -568,10 +569,7 @@ def serve(
                 if not stopping:
                     stopping.append(loop.create_task(_stop(node)))
 
-            for number in (signal.SIGINT, signal.SIGTERM):
-                loop.add_signal_handler(number, on_signal)
-            if parent_fd is not None:
-                loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
+            _on_stop_request(on_signal, parent_fd)
             watcher = loop.create_task(_announce_ready(node, ready))
             reclaiming = driver.supervise("memory", manage_memory(driver, settings, driver.clients.tls_bytes))
             await node.wait_until_ended()
@@ -605,6 +603,18 @@ def _corruption_behind(error: BaseException | None) -> str:
     """Return the damage to the storage engine that has caused a `StartError`, or ""."""
     cause = None if error is None else error.__cause__
     return cause.what if isinstance(cause, EngineError) and cause.corrupt else ""
+
+
+def _on_stop_request(stop: Callable[[], None], parent_fd: int | None) -> None:
+    """Call `stop`, in place of any earlier one, on SIGINT, SIGTERM or the end of `parent_fd`.
+
+    The first process of a container ignores a signal for which it has no handler.
+    """
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, stop)
+    if parent_fd is not None:
+        loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, stop)
 
 
 def _on_parent_fd_readable(parent_fd: int, stop: Callable[[], None]) -> None:

@@ -1,8 +1,10 @@
 """How many connections to PostgreSQL are kept, and what happens when the server has none left."""
 
 import asyncio
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from subprocess import PIPE, STDOUT, Popen
 
 import psycopg
 import pytest
@@ -72,6 +74,23 @@ def test_start_outlasts_its_timeout_while_the_server_is_full(postgresql, limit, 
 
     asyncio.run(disposable.with_backend(settings.host_config("0"), settings, log))
     assert events[:2] == ["waiting for the backend", "backend opened"]
+
+
+@pytest.mark.parametrize("stop", ["terminate", "close stdin"])
+def test_process_that_waits_for_a_connection_stops_cleanly(postgresql, limit, tmp_path, stop):
+    limit(0)
+    command = [sys.executable, "-m", "comity", "serve", "--backend", postgresql.url, "--stop-with-stdin"]
+    with Popen(command, cwd=tmp_path, stdin=PIPE, stdout=PIPE, stderr=STDOUT, text=True) as process:
+        try:
+            assert any("waiting for the backend" in line for line in process.stdout)
+            if stop == "terminate":
+                process.terminate()
+            else:
+                process.stdin.close()
+            assert process.wait(10) == 0
+            assert "Traceback" not in process.stdout.read()
+        finally:
+            process.kill()
 
 
 def test_process_keeps_to_its_limit(postgresql, limit, tmp_path):
