@@ -157,13 +157,13 @@ WITH_CONTINUED_BACKUPS = 13
 WITH_TRANSACTION_SESSIONS = 14
 WITH_GATEWAYS = 14
 WITH_LOCKED_EXPIRY = 14
-WITH_KEY_LOCKS = 14
 
 WITH_RANDOM_INCARNATIONS = 15
 WITH_STOPPED_CLOCKS = 15
 WITH_PROGRESS_RECORDS = 15
 WITH_PASSED_TIMES = 15
 WITH_SHARED_SCRIPTS = 15
+WITH_ONLY_KEY_LOCKS = 15
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

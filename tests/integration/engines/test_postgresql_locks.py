@@ -8,7 +8,6 @@ import psycopg
 import pytest
 from tests.support.waiting import until
 
-from comity.formats.versions import WITH_KEY_LOCKS
 from comity.node.groups.external.layout import ALL_VALUES, node_place, nodes_of
 from comity.protocols.engine.contract import ABSENT, ANY, Commit, EngineError, Fenced, Row, Space, Unavailable
 from comity.protocols.engine.receipts import GUARD, Receipts
@@ -159,12 +158,25 @@ def test_release_that_locks_only_the_row_waits_and_is_not_overtaken(postgresql, 
     assert later.result() == []
 
 
-@pytest.mark.parametrize("cluster_format", [WITH_KEY_LOCKS - 1, WITH_KEY_LOCKS])
+@pytest.mark.parametrize("cluster_format", [14, 15])
 def test_commit_looks_for_waiters_only_before_finalize(postgresql, race, cluster_format):
     race.engine.follow_format(cluster_format)
     with race.holding(commit([b"k1"])):
         race.start(postgresql.sql, f"SELECT FROM comity_spaces WHERE space = '{race.space.name}' FOR UPDATE")
-        assert race.commit(commit([b"k2"])).done() == (cluster_format == WITH_KEY_LOCKS)
+        assert race.commit(commit([b"k2"])).done() == (cluster_format == 15)
+
+
+def test_read_that_has_waited_for_a_rewrite_of_the_table_finds_its_rows(postgresql, race):
+    engine, space = race.engine, race.space
+    rows = engine.read(space, [b"first"])
+    with psycopg.connect(postgresql.url) as operator:
+        operator.execute("ALTER TABLE comity_rows ALTER version TYPE bigint USING version + 0")
+        reads = [
+            race.start(engine.read, space, [b"first"]),
+            race.start(engine.scan, space, b"f", b"g", 9),
+            race.start(engine.snapshot, space, [b"first"], []),
+        ]
+    assert [each.result() for each in reads] == [rows] * 3
 
 
 def test_role_that_cannot_see_the_locks_can_commit(postgresql, race):

@@ -96,9 +96,10 @@ class Function:
         self.body = TABLES.sub(lambda found: f"{schema}.{found[0]}", body)
         results = ", ".join(f"{name} {kind}" for name, kind in routine.results.items())
         settings = " ".join(f"SET {name} = {value}" for name, value in PLANNER_SETTINGS.items())
-        # Only in a volatile function does each statement take a new snapshot.
+        # Only in a volatile function does each statement take its own snapshot, after it has locked its
+        # tables. To an older snapshot, a table that ALTER TABLE has meanwhile rewritten looks empty.
         definition = f"""({", ".join(types[name] for name in names)}) RETURNS TABLE ({results})
-            LANGUAGE plpgsql {"VOLATILE" if routine.is_block else "STABLE"} SECURITY INVOKER
+            LANGUAGE plpgsql VOLATILE SECURITY INVOKER
             SET search_path = pg_catalog, pg_temp {settings} AS $${self.body}$$"""
         self.name = f"comity_{routine.name}_{hashlib.sha256(definition.encode()).hexdigest()[:16]}"
         self.full_name = f"{schema}.{self.name}"

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from comity.formats.versions import WITH_KEY_LOCKS
+from comity.formats.versions import WITH_ONLY_KEY_LOCKS
 from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ABSENT,
@@ -190,8 +190,11 @@ class PostgreSQL:
         self._routines = Routines(ROUTINES, PARAMETER_TYPES, self._run)
 
     def follow_format(self, cluster_format: int) -> None:
-        """Stop making way for releases without key locks, once the format rules them out."""
-        self._locks.expects_row_waiters = cluster_format < WITH_KEY_LOCKS
+        """Stop making way for releases without key locks, from format 15 on.
+
+        A process of 0.5 keeps serving after the upgrade to format 14 is finalized, and 0.6 makes way for it.
+        """
+        self._locks.expects_row_waiters = cluster_format < WITH_ONLY_KEY_LOCKS
 
     def _run(
         self,
