@@ -41,7 +41,6 @@ EXCEPTIONS = {
     "node/runtime/context.py:NodeContext.__init__": 136,
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
     "ops/deploy/install.py:plan_install": 79,
-    "server/node.py:serve": 72,
     "simulator/rounds/plan.py:generated_case": 75,
     "simulator/rounds/simulation.py:RoundsSimulation._run_round": 72,
     "store/commands/two_phase.py:prepare": 78,

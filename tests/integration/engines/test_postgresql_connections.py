@@ -1,7 +1,6 @@
 """How many connections to PostgreSQL are kept, and what happens when the server has none left."""
 
 import asyncio
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from subprocess import PIPE, STDOUT, Popen
@@ -79,7 +78,7 @@ def test_start_outlasts_its_timeout_while_the_server_is_full(postgresql, limit, 
 @pytest.mark.parametrize("stop", ["terminate", "close stdin"])
 def test_process_that_waits_for_a_connection_stops_cleanly(postgresql, limit, tmp_path, stop):
     limit(0)
-    command = [sys.executable, "-m", "comity", "serve", "--backend", postgresql.url, "--stop-with-stdin"]
+    command = DisposableProcess(tmp_path, postgresql.url, "--stop-with-stdin").command
     with Popen(command, cwd=tmp_path, stdin=PIPE, stdout=PIPE, stderr=STDOUT, text=True) as process:
         try:
             assert any("waiting for the backend" in line for line in process.stdout)
