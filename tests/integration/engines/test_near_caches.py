@@ -1,7 +1,6 @@
-"""The near cache of cashews, sees every change that a client of another node or process makes.
+"""With its defaults, the near cache of cashews sees every change that is made at another node or process.
 
-It has its defaults, except for RESP2, which was the default until redis-py 8. With RESP3, redis-py keeps the
-invalidations from cashews, also on Valkey.
+It subscribes to its invalidations as in RESP2, although redis-py 8 connects with RESP3.
 """
 
 import asyncio
@@ -42,7 +41,7 @@ def test_cashews_sees_writes_deletions_expiries_and_flushes(ports):
             until(f"the price is {value}", lambda: run(cache.get("price")) == value, PATIENCE_S)
 
         for cache, port in zip(caches, ports, strict=True):
-            cache.setup(f"redis://127.0.0.1:{port}", client_side=True, protocol=2)
+            cache.setup(f"redis://127.0.0.1:{port}", client_side=True)
             run(cache.init())
             expect(cache, None)
         for writer, reader in (caches, caches[::-1]):

@@ -262,8 +262,12 @@ class TrackingTable:
         names = resp.null(target.protocol) if keys is None else resp.array([resp.bulk(key) for key in keys])
         if target.protocol == 3:
             self.clients.push(target, resp.push([resp.bulk(b"invalidate"), names]))
-        elif target.subscriber.subscriptions and tracking.redirect:
-            self.clients.push(target, resp.array([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
+        # A connection redirects to itself only because it was written for RESP2, and waits for messages.
+        subscriptions = target.subscriber.subscriptions
+        wants_message = target.protocol == 2 or (target is connection and ("", CHANNEL) in subscriptions)
+        if wants_message and subscriptions and tracking.redirect:
+            frame = resp.push if target.protocol == 3 else resp.array
+            self.clients.push(target, frame([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
 
 
 def keys_read(args: list[bytes]) -> list[bytes]:
