@@ -7,7 +7,6 @@ from functools import partial
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.latency import QUANTILES
 from benchmarks.rows import BY_NAME
 from benchmarks.scale.choices import PAIRS
 
@@ -47,12 +46,12 @@ def _throughput(output: Any, omitted: Collection[str] = ()) -> Rows:
 
 
 def _latency(output: Any) -> Rows:
-    yield ["Request", "System", "p50 (ms)", "p99 (ms)", "p99.9 (ms)", "Longest (ms)"]
+    yield ["Request", "System", "p50 (ms)", "p99 (ms)", "p99.9 (ms)", "The machine's p99.9 (ms)"]
     for kind in ("write", "read"):
         for system, rounds in output.items():
-            p50, p99, p999, longest = ([each[kind][name] for each in rounds] for name in QUANTILES)
+            p50, p99, p999 = ([each[kind][name] for each in rounds] for name in ("p50", "p99", "p99.9"))
             title = kind.capitalize() if system == "comity" else ""
-            yield [title, system, median(p50), median(p99), p999, median(longest)]
+            yield [title, system, median(p50), median(p99), p999, [each["late"]["p99.9"] for each in rounds]]
 
 
 def _applications(output: Any) -> Rows:
