@@ -107,7 +107,7 @@ def test_search_of_many_places_is_long_before_it_reads_them(monkeypatch, options
 @pytest.mark.parametrize("read", ["KEYS {}", "SCAN 0 MATCH {}", "SSCAN set 0 MATCH {}"])
 @pytest.mark.parametrize(("wildcards", "is_long"), [(1, False), (1000, True)])
 def test_costly_pattern_is_long_even_for_one_key(read, wildcards, is_long):
-    replica, name = Replica(Log()), b"a" * 10_000
+    replica, name = Replica(Log()), b"b" + b"a" * 10_000  # Without a "b", KEYS would not try the pattern.
     replica.run([b"SET", name, b""])
     replica.run([b"SADD", b"set", name])
     _, stop = replica.machine.try_read([words(read.format("*" + "?" * wildcards + "b*"))], 2)
