@@ -90,6 +90,9 @@ class OldCopies:
         if peer in self._refusers:
             self._refusers.discard(peer)
             self._update_own_state()
+            # A peer that has only heard of the refusal would go on counting this node as a copy.
+            for other in () if self._refusers else sorted(self._peers.up):
+                self._send(other, KIND_COPY_ACCEPTED, CopyNotice(self._context.node))
         for node in sorted(self._refused):
             if self._is_known_copy(node):
                 self._send(peer, KIND_COPY_REFUSED, CopyNotice(node))
@@ -226,7 +229,10 @@ class OldCopies:
         self._update_own_state()
 
     def _on_acceptance_notice(self, peer: NodeId, _: int, notice: CopyNotice) -> None:
-        if notice.node in self._refused:
+        if notice.node not in self._refused:
+            if notice.node == peer:
+                self._known.pop(peer, None)
+        elif notice.node != peer:  # No node accepts itself.
             self._accept(notice.node)
 
     def _accept(self, node: NodeId) -> None:

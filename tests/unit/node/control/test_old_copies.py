@@ -193,12 +193,17 @@ def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data
 
 
 @pytest.mark.slow
-def test_single_copy_is_refused_just_after_copies_were_accepted():
+@pytest.mark.parametrize(
+    "dials", [(), ((2, 3), (3, 2), (3, 1), (1, 3), (2, 1), (1, 2)), ((2, 1), (3, 2), (2, 3))]
+)
+def test_single_copy_is_refused_just_after_copies_were_accepted(dials):
     cluster, copies = Machines(), {}
     for node in (1, 2, 3):
         cluster.write(node)
         copies[node] = cluster.snapshot(node)
     cluster.roll_back(copies)
+    for source, target in dials:  # Node 1 may hear of node 2's refusal after it has accepted that node.
+        cluster.dial(source, target)
     cluster.wait_until_ready(1, 2, 3)
     copy = cluster.snapshot(3)
     cluster.write("new")
