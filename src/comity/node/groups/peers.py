@@ -478,6 +478,9 @@ class Peers:
         if refused:
             self.closed_ports.add(peer)
             self.context.flow.forget_incoming(peer)
+            # A dying process can accept a connection and then close it, which looks like a rejection.
+            if not names_lost_state(self.recent_rejection_by(peer), self.context.node):
+                self._handshake_rejections.pop(peer, None)
         self._on_peer_down(peer, refused)
 
     def _on_peer_down(self, peer: NodeId, refused: bool) -> None:

@@ -178,6 +178,14 @@ def test_clock_skew_is_reported_but_slow_reply_is_not():
     assert not list(clock_skew({1: (0, 1), 2: (-5, 1800)}))
 
 
+@pytest.mark.parametrize(("refused", "cause"), [(False, "unlinked"), (True, "away")])
+def test_failed_handshake_shows_a_running_peer_only_until_its_port_closes(refused, cause):
+    peers = started().hosts[1].peers
+    peers.on_handshake_rejected(3, "the peer closed the connection during the handshake")
+    peers.link_down(3, refused)
+    assert absence_of(3, peers, is_overdue=False).cause == cause
+
+
 def test_peer_that_is_still_heard_after_its_port_closed_is_running():
     cluster = started()
     peers = cluster.hosts[1].peers
