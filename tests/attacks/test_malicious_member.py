@@ -49,6 +49,7 @@ class MaliciousPeer:
             directory=identity["name"],
             nonce=b"n" * 16,
             formats=SUPPORTED,
+            progress=1 << 40,  # With less than the node has announced, it would be refused as an old copy.
         )
         self.socket = socket.create_connection(("127.0.0.1", receiver.peer), 10)
         self.parser = FrameParser(MAX_HANDSHAKE_BYTES)
