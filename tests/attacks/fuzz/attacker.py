@@ -105,6 +105,7 @@ def hello_of(node: NodeProcess) -> Hello:
         directory=json.loads((node.data / "identity.json").read_text())["name"],
         nonce=b"n" * 16,
         formats=SUPPORTED,
+        progress=1 << 40,  # With less than the node has announced, it would be refused as an old copy.
     )
 
 
