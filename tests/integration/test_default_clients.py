@@ -28,7 +28,7 @@ _keys = (f"written:{number}" for number in count())
 
 
 class Writer:
-    """Appends distinct numbers to a list of its own, and records what it is told about each."""
+    """Appends distinct numbers to a list of its own, and records the reply to each."""
 
     def __init__(self, port, kind):
         self.port, self.kind, self.key = port, kind, next(_keys)

@@ -23,7 +23,7 @@ KEY = "vault:price"
 """The cached key. The Byzantine test cluster fixes the name of its keyspace."""
 OPTIONS = ("", "OPTIN", "OPTOUT", "NOLOOP", "BCAST", "BCAST PREFIX vault:", "BCAST NOLOOP PREFIX a PREFIX va")
 TARGETS = ("none", "itself", "subscribed", "unsubscribed", "resp3", "closed", "elsewhere")
-FRESH, STALE, REFUSED, BROKEN = "fresh", "stale", "refused", "told of a broken redirect"
+FRESH, STALE, REFUSED, BROKEN = "fresh", "stale", "refused", "broken redirect"
 QUICK = NodeLimits(request_deadline_ns=SECOND_NS)
 
 

@@ -1,8 +1,8 @@
 """Flushes the caches of BCAST clients for as long as changes to their keys may go unreported.
 
-Nobody reports the changes in a leaderless keyspace. Those in an external backend are reported by the node
-that makes them (`external.change_reports`), so every node that serves the group must be heard, without a gap.
-One that is down, cut off or of an earlier release sends nothing, and may write all the same.
+Changes in a leaderless keyspace are never reported. On an external backend, each node reports its own writes
+(`external.change_reports`), so reports must arrive without a gap from every node that serves the group. A
+node that is cut off or runs an earlier release sends no reports, but can still write.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_messages import EntryEvents
 
 MAX_SILENT_CHECKS = 2
-"""A node answers the interest that follows each check. After this many without a message, it is not heard."""
+"""Each check asks the other nodes for reports. A node counts as silent after this many without a reply."""
 
 
 @dataclass
@@ -36,7 +36,7 @@ class BroadcastCoverage:
     router: KeyRouter
     tracking: TrackingTable
     _reporters: dict[tuple[int, int], _Reporter] = field(default_factory=dict)
-    """The nodes that are heard, by group and node."""
+    """The nodes whose reports arrive, by group and node."""
 
     def on_report(self, peer: int, group: int, message: EntryEvents) -> None:
         """Invalidate the reported keys, or all of the group unless the report continues the last one."""

@@ -90,7 +90,7 @@ class OldCopies:
         if peer in self._refusers:
             self._refusers.discard(peer)
             self._update_own_state()
-            # A peer that has only heard of the refusal would go on counting this node as a copy.
+            # A peer that only received a notice of the refusal would still count this node as a copy.
             for other in () if self._refusers else sorted(self._peers.up):
                 self._send(other, KIND_COPY_ACCEPTED, CopyNotice(self._context.node))
         for node in sorted(self._refused):

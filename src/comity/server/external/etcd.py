@@ -45,7 +45,7 @@ ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")
 QUOTA_PARAMETER = re.compile(r"quota-backend-bytes=(-1|[1-9][0-9]{0,18})")
 QUOTA_INTERVAL_S, QUOTA_RETRY_S = 60, 5
-"""How often a member is asked for its quota, which a restart can change, and how often until it has told."""
+"""The interval between reads of a member's quota, which a restart can change, and that after a failure."""
 GRPC_CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", ANSWER_BYTES),
     ("grpc.enable_retries", 0),

@@ -38,7 +38,7 @@ MAX_PREFETCHED_KEYS = 250_000
 ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
 
 UNDECODED: Cell = (b"", -1, 0)
-"""Stands for a record that a walk was told not to decode."""
+"""A placeholder for a record that `walk` did not decode, because `is_wanted` rejected its key."""
 PlaceTest = Callable[[bytes], object]
 """A predicate on (key hash + key)."""
 

@@ -27,7 +27,7 @@ KEY_OVERHEAD_BYTES = 100
 
 
 class DoubtfulWrites:
-    """The keys of one replica's commits that may yet land. They are kept even while nobody listens."""
+    """The keys of one replica's commits with unknown outcomes, kept even without BCAST clients."""
 
     def __init__(self, context: NodeContext, core: EngineCore, reports: ChangeReports) -> None:
         self.context, self.core, self.reports = context, core, reports

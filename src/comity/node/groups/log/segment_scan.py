@@ -17,8 +17,8 @@ from comity.replica.logged.recovery import Appended
 from comity.replica.logged.segment_backlog import Run, SegmentBacklog
 
 STEPS_PER_CACHE = 4
-"""After stretches of this part of the cache's weight, a storage job reads no more from the disk, so that
-flushes can run. It goes on through the cache, so a group that is behind catches up with the others.
+"""A storage job stops reading from the disk after the cache's size divided by this, so that flushes can run.
+It still uses cached frames, so a group that is behind catches up with the others.
 """
 
 _decode_entry = msgspec.msgpack.Decoder(Appended).decode

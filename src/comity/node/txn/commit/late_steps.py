@@ -34,7 +34,7 @@ class LateSteps:
     """When `time_out` is due. It is stored, because progress elsewhere postpones deadlines without notice."""
 
     def begin(self, txns: Iterable[Transaction], may_commit: bool) -> None:
-        """Start a step. Whoever handles its result must call `end`, and skip the answered transactions."""
+        """Start a step. Its result handler must call `end`, and skip the answered transactions."""
         grace_ns = COMMIT_GRACE_NS if may_commit else SHORT_WAIT_NS
         for txn in txns:
             if self.context.now_ns - txn.request.began_ns >= grace_ns and not (
