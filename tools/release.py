@@ -1,6 +1,6 @@
 """Make a release: set the version, update the changelog, build the distributions, commit and tag.
 
-    make release VERSION=0.7.0
+    make release VERSION=0.8.0
 
 Nothing is pushed or uploaded. If a step fails, the edited files are restored.
 """
@@ -36,7 +36,7 @@ def notes_for(version: str, changelog: str) -> str:
     it.
     """
     if not re.fullmatch(VERSION, version):
-        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.7.0")
+        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.8.0")
     notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
     if not notes:
         raise ValueError(f"{CHANGELOG} has nothing under Unreleased; describe the changes there")

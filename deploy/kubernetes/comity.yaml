@@ -90,7 +90,7 @@ spec:
       # All pods of a StatefulSet mount the same Secret. This step keeps the other nodes' private keys out of the node.
       initContainers:
         - name: secrets
-          image: localhost/comity:0.7.0
+          image: localhost/comity:0.8.0
           command:
             - sh
             - -ec
@@ -119,7 +119,7 @@ spec:
             - {name: secrets, mountPath: /secrets}
       containers:
         - name: comity
-          image: localhost/comity:0.7.0
+          image: localhost/comity:0.8.0
           command:
             - sh
             - -ec

@@ -1,6 +1,6 @@
 """The version of comity, in a module that any subpackage can import."""
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 TOOL_LIBRARY = "comity-tools"
 """The library name that the `comity` command and the key browser report to a node."""

@@ -27,6 +27,7 @@ format what is new in it
 15     incarnations rise by random steps; members record each other's progress; a script can
        stop a shard's clock; an entry rejects a time that only its log has passed; a backup's
        runs are ordered by log position
+16     replicas and cursors can tell two histories apart
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -202,7 +203,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 15)
+SUPPORTED = Formats(FIRST, 16)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)
