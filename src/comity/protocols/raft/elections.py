@@ -60,6 +60,9 @@ TRANSITIONS: dict[Role, dict[Role, str]] = {
 }
 """The legal role changes, as {from: {to: cause}} (figure 4, plus pre-vote from thesis 9.6)."""
 
+MAX_TERM_STEP = 1 << 16
+"""The most by which a replica's first election after a restart raises the term."""
+
 
 class SoftState(NamedTuple):
     """A replica's role, known leader and term."""
@@ -111,6 +114,8 @@ class Elections:
         self.quiesced = False
         """Follower only: whether the group is quiesced, so node liveness stands in for heartbeats."""
         self.timeout_rng = context.stream("raft.election")
+        self.may_repeat_term = context.may_be_old_copy
+        """Whether this replica may have forgotten terms, and has yet to campaign since its start."""
         self.timeout_ns = self.random_timeout()
         """The current randomly drawn election timeout."""
         self.deadline_ns = NEVER
@@ -281,7 +286,8 @@ class Elections:
         """Start an election in a new term. Our own vote counts only once it is durable."""
         self.become(now_ns, CANDIDATE)
         self.transferring = transfer
-        self.enter_term(self.term + 1, self.node)
+        self.enter_term(self.next_term(), self.node)
+        self.may_repeat_term = False
         self.votes = {}
         if transfer:
             # There is no rival to split the vote, and an early retry would discard the votes of busy peers.
@@ -291,6 +297,15 @@ class Elections:
         request = RequestVote(self.term, self.log.last, self.log.last_term, transfer)
         for voter in self.other_voters():
             self.disk.send_durable(voter, request)
+
+    def next_term(self) -> int:
+        """Return the term of a new election.
+
+        If a majority was put back to old copies, the next terms were used in a history that it has forgotten.
+        A random step avoids them, so that whoever remembers that history can tell the two apart.
+        """
+        step = self.context.stream("raft.term").between(1, MAX_TERM_STEP) if self.may_repeat_term else 1
+        return self.term + step
 
     def count_own_vote(self, now_ns: int) -> None:
         """Count our own vote once it is durable, so that a crash cannot make us vote twice in this term."""
