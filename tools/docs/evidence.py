@@ -62,13 +62,15 @@ Each seed simulates one cluster with its own faults and workload. A seed passes 
 mode's consistency level and the cluster recovers. Clusters have five nodes, except that `byzantine` clusters
 have four, one of them Byzantine. `engine` runs against a simulated external backend.
 
-| Mode | Consistency | Seeds passed | Virtual hours | Faults injected | Operations | Commit | Mutants caught |
+| Mode | Consistency | Seeds passed | Virtual hours | Faults injected | Operations | Commit \
+| Mutants with a catching seed |
 |---|---|--:|--:|--:|--:|---|--:|
 """
 
 MUTANT_HEAD = """
 [Mutants](../verifying/simulator.md#mutation-testing) are deliberate bugs. They are counted per protocol, so
 `primary-backup` and `quorum` include those of their variants. `raft` includes the mutants of shared code.
+Their seeds were recorded at various commits.
 """
 
 REACH_HEAD = """

@@ -17,7 +17,6 @@ import sys
 from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from tools.docs.figure_tables import TABLES, text_of
@@ -41,16 +40,16 @@ def _table(result: dict[str, Any]) -> str:
     return "\n".join([heading, f"{rule}|", *rows, "", origin])
 
 
+def _machines(result: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a result and those from other machines, which are kept until the table is measured again."""
+    return [result, *result.get("other_machines", [])]
+
+
 def _tail_latency(result: dict[str, Any]) -> str:
-    _, _, _, p99, rounds, machine_rounds = next(
-        row for row in result["rows"] if row[:2] == ["Write", "comity"]
-    )
-    p999, stalls = median(rounds), median(machine_rounds)
-    share = "dominated by" if stalls > p999 / 2 else "including"
-    return (
-        f"Under a light load, comity's writes take {text_of(p99)} ms at p99, and {text_of(p999)} ms "
-        f"at p99.9, {share} the machine's own stalls ({text_of(stalls)} ms)."
-    )
+    def p99(system: str) -> str:
+        return text_of(next(row[3] for row in result["rows"] if row[1] == system))  # Writes come first.
+
+    return f"{p99('comity')} ms on comity and {p99('etcd')} ms on etcd"
 
 
 def _summary(results: dict[str, Any]) -> str:
@@ -63,13 +62,17 @@ def _summary(results: dict[str, Any]) -> str:
     _, celery = jobs["rows"]
     ours, valkey = text_of(celery[1]), text_of(celery[3])
     origin = "{commit} ({processor})".format_map
-    others = {"Celery": origin(jobs), "the light load": origin(latency)}
-    exceptions = "".join(f"; {name} at {each}" for name, each in others.items() if each != origin(result))
+    exceptions = f"; Celery at {origin(jobs)}" if origin(jobs) != origin(result) else ""
+    tails = (
+        _tail_latency(each) + (f" at commit {origin(each)}" if origin(each) != origin(result) else "")
+        for each in sorted(_machines(latency), key=lambda each: origin(each) != origin(result))
+    )
     lines += [
         "",
-        _tail_latency(latency),
         f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey.",
         f"Measured at commit {origin(result)}{exceptions}.",
+        "",
+        f"Under a light load, the p99 of writes is {'. On another machine, it is '.join(tails)}.",
     ]
     return "\n".join(lines)
 
@@ -79,7 +82,8 @@ def filled(page: str, results: dict[str, Any]) -> str:
 
     def block(match: re.Match[str]) -> str:
         start, name, end = match.groups()
-        return f"{start}\n{_summary(results) if name == 'summary' else _table(results[name])}\n\n{end}"
+        text = _summary(results) if name == "summary" else "\n\n".join(map(_table, _machines(results[name])))
+        return f"{start}\n{text}\n\n{end}"
 
     return BLOCK.sub(block, page)
 

@@ -27,8 +27,6 @@ full suite may catch a mutant that is missed here.
 NOTE = """
 Results are as first measured. Missed mutants are model-labelled, with reasons in `tools/docs/samples/`.
 Caught mutants have no label, so the share counts all of them as harmful.
-The samples have different tests and limits, so their shares are not comparable. That of seed 2 includes
-tests written for the conditions that its first pass does not otherwise trigger.
 """
 
 
@@ -64,9 +62,9 @@ def _column(sample: dict) -> dict[str, object]:
 
 
 def section(samples: list[dict]) -> str:
+    """Return the section, with the last of `samples`. Earlier ones had other tests and limits."""
     if not samples:
         return METHOD
-    columns = [_column(sample) for sample in samples]
-    rows = [["Sample", *(f"Seed {sample['seed']}" for sample in samples)], ["---", *["--:"] * len(samples)]]
-    rows += [[name, *(str(column[name]) for column in columns)] for name in columns[0]]
+    rows = [["Sample", f"Seed {samples[-1]['seed']}"], ["---", "--:"]]
+    rows += [[name, str(value)] for name, value in _column(samples[-1]).items()]
     return METHOD + "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + NOTE

@@ -26,12 +26,17 @@ def test_no_workload_is_recorded_twice_and_no_gain_includes_a_loss():
         assert heading[-1] != "Gain" or not [row for row in rows if min(row[-1]) <= 1 <= max(row[-1])]
 
 
-@pytest.mark.parametrize(("stalls_ms", "share"), [(30, "dominated by"), (3, "including")])
-def test_summary_blames_the_machine_only_if_its_stalls_are_most_of_the_tail(stalls_ms, share):
+def test_summary_gives_the_latency_of_every_machine_beginning_with_that_of_the_table():
+    def latency(origin, ours, etcd):
+        rows = [["Write", "comity", 1, ours], ["", "etcd", 1, etcd], ["Read", "comity", 1, 2]]
+        return {"commit": origin["commit"], "processor": origin["processor"], "rows": rows}
+
     results = json.loads((ROOT / FIGURES).read_text())
-    results["latency"]["rows"][1] = ["Write", "comity", 1, 5, [20, 40, 90], [1, stalls_ms, 80]]
+    results["latency"] = latency({"commit": "abc", "processor": "fast"}, 5, 6)
+    results["latency"]["other_machines"] = [latency(results["headline"], 90, 40)]
     summary = filled("<!-- make figures: summary -->\n<!-- end of summary -->", results)
-    assert f"5 ms at p99, and 40 ms at p99.9, {share} the machine's own stalls ({stalls_ms} ms)" in summary
+    assert "is 90 ms on comity and 40 ms on etcd. On another machine" in summary
+    assert "it is 5 ms on comity and 6 ms on etcd at commit abc (fast)." in summary
 
 
 def test_rounds_are_shown_as_their_median_and_range():
