@@ -5,19 +5,25 @@ import secrets
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from itertools import permutations
 from pathlib import Path
 from urllib.parse import quote
 
+import psycopg
 import pytest
+from tests.support.pgbouncer import pgbouncer
+from tests.support.waiting import until
 
 from comity.chaos.targets.postgresql import find_bin_directory
-from comity.protocols.engine.contract import ABSENT, ANY, Commit, Range, Row, Space
+from comity.protocols.engine.contract import ABSENT, ANY, Commit, Fenced, Range, Row, Space
 from comity.server.external import _postgresql_functions
 from comity.server.external._postgresql_connection import Connection
 from comity.server.external.postgresql import ROUTINES, PostgreSQL
 
 SPACE, ALL = Space("space", 9), Range(b"k", b"l")
 EVERY_ROUTINE = {each.name for each in ROUTINES}
+CALL = re.compile(r"FROM .*\.comity_(\w+)_[0-9a-f]{16}\(")
+OWNERS = "proowner::regrole::text"
 REFERENCE = Path(__file__).parents[3] / "docs/reference/external-backends.md"
 
 
@@ -58,15 +64,15 @@ class Schema:
         assert engine.snapshot(SPACE, [], [ALL]) == [row]
         headers = [row._replace(value=value[:2])]
         assert engine.read_headers(SPACE, [b"k1"], 2) == engine.scan_headers(SPACE, ALL, 9, 2, []) == headers
-        calls = [each.partition("(")[0] for each in self.sent if each.startswith("SELECT * FROM")]
-        return {each.partition(".comity_")[2].rpartition("_")[0] for each in calls}
+        return {found[1] for each in self.sent if (found := CALL.search(each))}
 
 
 @pytest.fixture(scope="module")
 def roles(postgresql):
-    postgresql.sql("CREATE ROLE stranger LOGIN")
+    postgresql.sql("CREATE ROLE stranger LOGIN; CREATE ROLE keeper; CREATE ROLE admin LOGIN SUPERUSER")
+    postgresql.sql("CREATE ROLE january LOGIN IN ROLE comity; CREATE ROLE february LOGIN IN ROLE comity")
     with (postgresql.primary.data / "pg_hba.conf").open("a") as file:
-        file.write("host all stranger samenet trust\n")
+        file.write("host all stranger,admin,january,february samenet trust\n")
     postgresql.sql("SELECT pg_reload_conf()")
 
 
@@ -128,13 +134,14 @@ def test_functions_that_are_dropped_while_in_use_return(postgresql, schema, monk
 
 
 def test_function_that_another_role_has_made_again_is_never_called(postgresql, schema):
-    postgresql.sql(f"GRANT ALL ON SCHEMA {schema.name} TO stranger")
+    postgresql.sql(f"ALTER SCHEMA {schema.name} OWNER TO keeper")
+    postgresql.sql(f"GRANT ALL ON SCHEMA {schema.name} TO comity, stranger")
     engine = schema.connect()
     assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
     copies = ";".join(schema.functions("pg_get_functiondef(oid)"))
     postgresql.sql(f"DROP FUNCTION {', '.join(schema.functions())}; SET ROLE stranger; {copies}")
     assert schema.stored_routines_used_by(engine) == schema.stored_routines_used_by(schema.connect()) == set()
-    assert set(schema.functions("proowner::regrole::text")) == {"stranger"}
+    assert set(schema.functions(OWNERS)) == {"stranger"}
 
 
 @pytest.mark.parametrize(
@@ -148,6 +155,7 @@ def test_function_that_another_role_has_made_again_is_never_called(postgresql, s
     ],
 )
 def test_changed_function_is_used_only_if_it_can_be_trusted(postgresql, schema, change, is_used):
+    postgresql.sql(f"REVOKE CREATE ON SCHEMA {schema.name} FROM comity")  # It could replace the function.
     postgresql.sql(change.format(schema.functions()[0]))
     assert EVERY_ROUTINE - schema.stored_routines_used_by(schema.connect()) == (
         set() if is_used else {"commit"}
@@ -163,6 +171,8 @@ def test_dump_that_another_role_has_restored_works(postgresql, schema):
     psql(url.replace("comity@", "stranger@"), dump)
     for objects in ("SCHEMA", "ALL TABLES IN SCHEMA"):
         postgresql.sql(f"GRANT ALL ON {objects} {schema.name} TO comity")
+    assert schema.stored_routines_used_by(engine) == set()  # It has not inspected these functions yet.
+    engine._routines._next_creation_s -= 3600
     assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
     assert schema.stored_routines_used_by(schema.connect()) == EVERY_ROUTINE
     assert schema.stored_routines_used_by(schema.connect("stranger")) == EVERY_ROUTINE
@@ -189,3 +199,138 @@ def test_trigger_that_needs_the_search_path_keeps_working(postgresql, schema):
 def test_any_schema_name_works(make_schema, name, used):
     schema = make_schema(name)
     assert schema.stored_routines_used_by(schema.connect()) == used
+
+
+def each_table(statement, tables=("comity_spaces", "comity_rows")):
+    return "".join(f"{statement.replace('{t}', table)};" for table in tables)
+
+
+COPY = "CREATE TABLE {to}.{t} (LIKE {of}.{t} INCLUDING ALL); INSERT INTO {to}.{t} TABLE {of}.{t}"
+TO_NEW, TO_OLD = (COPY.replace("{to}", to).replace("{of}", of) for to, of in permutations(["{new}", "{old}"]))
+MOVE = "ALTER TABLE {old}.{t} SET SCHEMA {new}"
+SWITCHES = {
+    "copied": each_table(TO_NEW),
+    "rows copied": each_table(TO_NEW, ["comity_rows"]),
+    "spaces copied": each_table(TO_NEW, ["comity_spaces"]),
+    "moved": each_table(MOVE),
+    "moved, leaving a copy": each_table(f"{MOVE}; {TO_OLD}"),
+    "renamed and replaced": each_table(
+        f"{TO_NEW}; ALTER TABLE {{old}}.{{t}} RENAME TO former_{{t}};"
+        "ALTER INDEX {old}.{t}_pkey RENAME TO former_{t}_pkey; ALTER TABLE {new}.{t} SET SCHEMA {old}"
+    ),
+    "dropped and made again": each_table(
+        f"{TO_NEW}; DROP TABLE {{old}}.{{t}}; {TO_OLD}; DROP TABLE {{new}}.{{t}}"
+    ),
+    "schemas swapped": each_table(TO_NEW)
+    + "ALTER SCHEMA {old} RENAME TO {old}_; ALTER SCHEMA {new} RENAME TO {old};"
+    + "ALTER SCHEMA {old}_ RENAME TO {new}",
+}
+"""What an administrator may do under a process whose search_path is `new, old`."""
+
+
+@pytest.mark.parametrize("is_waiting", [False, True], ids=["between calls", "during a call"])
+@pytest.mark.parametrize("switch", SWITCHES)
+def test_calls_use_the_tables_that_the_search_path_finds(postgresql, schema, switch, is_waiting):
+    old, new = schema.name, f"{schema.name}_new"
+    postgresql.sql(f"CREATE SCHEMA {new} AUTHORIZATION comity; GRANT CREATE ON DATABASE postgres TO comity")
+    schema.name = f"{new},{old}"
+    engine, row = schema.connect(), Row(b"z", b"after", ANY)
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    with ThreadPoolExecutor(1) as pool, psycopg.connect(postgresql.url) as admin:
+        admin.execute(f"SET search_path = {schema.name}; LOCK comity_spaces, comity_rows")
+        if is_waiting:
+            written = pool.submit(engine.write, SPACE, [row])
+            until("the write to wait", lambda: postgresql.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
+        admin.execute(SWITCHES[switch].format(old=old, new=new))
+        admin.commit()
+        assert (written.result() if is_waiting else engine.write(SPACE, [row])) == [True]
+        assert admin.execute("SELECT value FROM comity_rows WHERE place = 'z'").fetchall() == [(b"after",)]
+        admin.execute(f"UPDATE comity_spaces SET fence = {SPACE.epoch + 1}")
+    with pytest.raises(Fenced):
+        engine.read(SPACE, [b"z"])
+
+
+@pytest.mark.parametrize("first", ["read", "write"])
+@pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "PgBouncer"])
+def test_calls_follow_the_roles_new_search_path(postgresql, make_schema, schema, is_pooled, first):
+    restored = make_schema()
+    assert restored.connect().write(SPACE, [Row(b"z", b"restored", ANY)]) == [True]
+    with ExitStack() as stack:
+        stack.callback(postgresql.sql, "ALTER ROLE comity RESET search_path")
+        postgresql.sql(f"ALTER ROLE comity SET search_path = {schema.name}")
+        url = stack.enter_context(pgbouncer(postgresql)) if is_pooled else postgresql.url
+        engine = stack.enter_context(closing(PostgreSQL(url)))
+        assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+        postgresql.sql(f"ALTER ROLE comity SET search_path = {restored.name}")
+        postgresql.sql(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'comity'"
+        )
+        if first == "read":
+            assert [row.value for row in engine.read(SPACE, [b"z"])] == [b"restored"]
+        assert engine.write(SPACE, [Row(b"z", b"after", ANY)]) == [True]
+        engine._routines._next_creation_s -= 3600
+        assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    values = "SELECT value FROM {}.comity_rows WHERE place = 'z'"
+    assert [postgresql.sql(values.format(each.name)) for each in (schema, restored)] == [[], [(b"after",)]]
+
+
+@pytest.mark.parametrize("login", ["january", "admin"])
+def test_functions_belong_to_the_tables_owner_whichever_login_creates_them(make_schema, login):
+    schema = make_schema()
+    engine = schema.connect(login)
+    engine.guard_fences()
+    assert schema.functions(OWNERS) == ["comity"]
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    assert schema.functions(OWNERS) == ["comity"] * (len(ROUTINES) + 1)
+    assert schema.stored_routines_used_by(schema.connect("february")) == EVERY_ROUTINE
+
+
+def test_login_that_cannot_act_as_the_owner_creates_only_the_guard(postgresql, make_schema):
+    schema = make_schema()
+    for objects in ("SCHEMA", "ALL TABLES IN SCHEMA"):
+        postgresql.sql(f"GRANT ALL ON {objects} {schema.name} TO stranger")
+    engine = schema.connect("stranger")
+    engine.guard_fences()
+    assert schema.stored_routines_used_by(engine) == set()
+    assert schema.functions("proname::text") == ["comity_guard"]
+    assert schema.stored_routines_used_by(schema.connect()) == EVERY_ROUTINE
+    assert set(schema.functions(OWNERS)) == {"comity"}
+    assert schema.stored_routines_used_by(schema.connect("stranger")) == EVERY_ROUTINE
+
+
+@pytest.mark.parametrize(
+    ("left_by", "login", "schema_owner", "is_repaired"),
+    [
+        ("january", "january", "keeper", True),
+        ("january", "admin", "keeper", True),
+        ("january", "february", "comity", True),
+        ("january", "february", "keeper", False),
+        ("admin", "comity", "comity", True),
+        ("stranger", "comity", "comity", True),
+    ],
+)
+def test_functions_of_another_login_are_made_again_if_the_role_may_drop_them(
+    postgresql, schema, left_by, login, schema_owner, is_repaired
+):
+    schema.connect().guard_fences()
+    postgresql.sql(f"ALTER SCHEMA {schema.name} OWNER TO {schema_owner}")
+    postgresql.sql(f"GRANT ALL ON SCHEMA {schema.name} TO comity")
+    before, log = schema.functions("pg_get_functiondef(oid)"), postgresql.primary.log.read_text()
+    for each in schema.functions():  # The new owner must not inherit what the former one has added.
+        postgresql.sql(f"ALTER FUNCTION {each} OWNER TO {left_by}; ALTER FUNCTION {each} SECURITY DEFINER")
+    assert schema.stored_routines_used_by(schema.connect(login)) == (EVERY_ROUTINE if is_repaired else set())
+    assert set(schema.functions(OWNERS)) == {"comity" if is_repaired else left_by}
+    assert (schema.functions("pg_get_functiondef(oid)") == before) == is_repaired
+    assert "ERROR" not in postgresql.primary.log.read_text().removeprefix(log)
+    guards = f"SELECT tgname::text FROM pg_trigger WHERE tgrelid = '{schema.name}.comity_spaces'::regclass"
+    assert postgresql.sql(guards) == [("comity_guard",)]
+
+
+def test_guard_that_another_login_left_for_dropped_tables_is_made_again(postgresql, make_schema):
+    schema = make_schema()
+    schema.connect().guard_fences()
+    postgresql.sql(f"SET search_path = {schema.name}; DROP TABLE comity_rows, comity_spaces")
+    postgresql.sql(f"ALTER FUNCTION {schema.name}.comity_guard OWNER TO january")
+    schema.connect().fence(SPACE)
+    schema.connect("february").guard_fences()
+    assert schema.functions(OWNERS) == ["comity"]

@@ -4,19 +4,21 @@ Planning costs the server more than running, and a pooler rules out prepared sta
 only a cache: each statement also has an inline form, which is made from the same text.
 """
 
-# ruff: noqa: S608  # Only constants and a `PLAIN_SCHEMA` are formatted into the SQL.
+# ruff: noqa: S608  # Only constants, OIDs and a `PLAIN_SCHEMA` are formatted into the SQL.
 
 from __future__ import annotations
 
 import hashlib
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from comity.protocols.engine.contract import EngineError, Rejected
 from comity.server.external._postgresql_connection import PLACEHOLDER, PLANNER_SETTINGS, Parameter
+from comity.server.external._postgresql_fences import MISOWNED_GUARD, REPLACE_GUARD
+from comity.server.external._postgresql_owners import MAY_CREATE_AS_OWNER, MAY_REPLACE
 
 LOOKUP_INTERVAL_S = 30.0
 """How often the functions are inspected, and how long they are left alone after one has failed."""
@@ -24,32 +26,30 @@ PLAIN_SCHEMA = re.compile(r'\w+|"[\w .@-]+"')
 """The quoted names that mean the same inside a string. A schema with another name gets no functions."""
 TABLES = re.compile(r"\bcomity_(?:rows|spaces)\b")
 
-FIND_TABLES = """SELECT oid::bigint, relnamespace::regnamespace::text,
-        has_schema_privilege(relnamespace, 'CREATE') AND current_setting('transaction_read_only') = 'off',
-        EXISTS (SELECT FROM pg_roles AS other WHERE has_schema_privilege(other.oid, relnamespace, 'CREATE')
-            AND NOT pg_has_role(other.oid, relowner, 'MEMBER')
-            AND rolname NOT IN (current_user, 'pg_database_owner'))
-    FROM pg_class WHERE oid = to_regclass('comity_rows')"""
-"""The table, its schema, and whether this role and any untrusted one may create there."""
+FIND_TABLES = f"""SELECT oid::bigint, to_regclass('comity_spaces')::oid::bigint,
+        relnamespace::regnamespace::text, pg_get_userbyid(relowner)::text,
+        {MAY_CREATE_AS_OWNER} AND current_setting('transaction_read_only') = 'off', EXISTS ({MISOWNED_GUARD})
+    FROM pg_class WHERE oid = to_regclass('comity_rows')
+    AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('comity_spaces'))"""
 # An owner can change what a function does with the caller's rights. The owner of the table can do that
 # anyway, with a trigger.
-FIND_FUNCTIONS = """SELECT proname::text, stored.oid::bigint, prosrc,
+FIND_FUNCTIONS = f"""SELECT proname::text, stored.oid::bigint, prosrc,
         (rolsuper OR rolname = current_user OR proowner = relowner) AND NOT prosecdef
         AND has_function_privilege(stored.oid, 'EXECUTE')
-        AND stored.oid = to_regproc(format('%s.%I', pronamespace::regnamespace, proname))
+        AND stored.oid = to_regproc(pg_catalog.format('%s.%I', pronamespace::regnamespace, proname)),
+        {MAY_REPLACE}
     FROM pg_class AS tables, pg_proc AS stored, pg_roles AS owners
-    WHERE tables.oid = to_regclass('comity_rows') AND pronamespace = relnamespace AND owners.oid = proowner
+    WHERE tables.oid = %(table)s::oid AND pronamespace = relnamespace AND owners.oid = proowner
     AND proname = ANY (string_to_array(%(names)s, ' ')::name[])"""
-# A lost function is made again, so its creation waits neither for a standby nor for another creator.
+# A lost change is made again, so it waits neither for a standby nor for another creator.
 BEFORE_CREATE = (
     "SELECT set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '500', true)"
 )
-# Anyone who may create in the schema can take the name of a dropped function. This fails before the call is
-# planned, unless the names still mean the objects that were inspected. It costs an eighth of a small
-# commit, so it is left out where no untrusted role may create.
-CHECK_UNCHANGED = """CASE WHEN to_regproc(%(function)s)::oid = %(function_oid)s::oid
-    AND to_regclass('comity_rows')::oid = %(table_oid)s::oid
-    THEN NULL ELSE 'comity_function_has_changed' END::regproc"""
+BECOME_OWNER = (
+    "SELECT set_config('search_path', 'pg_catalog, pg_temp', true), set_config('role', %(owner)s, true)"
+)
+CHECK = "CASE WHEN {} THEN NULL ELSE 'comity_function_has_changed' END::regproc"
+"""An expression that fails unless a condition holds."""
 
 
 class Routine(NamedTuple):
@@ -98,13 +98,16 @@ class Function:
         settings = " ".join(f"SET {name} = {value}" for name, value in PLANNER_SETTINGS.items())
         # Only in a volatile function does each statement take its own snapshot, after it has locked its
         # tables. To an older snapshot, a table that ALTER TABLE has meanwhile rewritten looks empty.
-        definition = f"""({", ".join(types[name] for name in names)}) RETURNS TABLE ({results})
+        signature = f"({', '.join(types[name] for name in names)})"
+        definition = f"""{signature} RETURNS TABLE ({results})
             LANGUAGE plpgsql VOLATILE SECURITY INVOKER
             SET search_path = pg_catalog, pg_temp {settings} AS $${self.body}$$"""
         self.name = f"comity_{routine.name}_{hashlib.sha256(definition.encode()).hexdigest()[:16]}"
         self.full_name = f"{schema}.{self.name}"
         self.create = f"CREATE FUNCTION {self.full_name}{definition}"
-        self.call = f"SELECT * FROM {self.full_name}({', '.join(f'%({name})s' for name in names)})"
+        self.drop = f"DROP FUNCTION {self.full_name}{signature}"
+        self.call = f"""SELECT {", ".join(routine.results)}
+            FROM {self.full_name}({", ".join(f"%({name})s" for name in names)}) WITH ORDINALITY"""
 
 
 class Transact(Protocol):
@@ -121,10 +124,46 @@ class Transact(Protocol):
     ) -> list[Any]: ...
 
 
+class _Tables(NamedTuple):
+    """The row of `FIND_TABLES`."""
+
+    rows_oid: int
+    spaces_oid: int
+    schema: str
+    owner: str
+    may_create: bool
+    has_misowned_guard: bool
+
+
+class _Stored(NamedTuple):
+    """A row of `FIND_FUNCTIONS`."""
+
+    name: str
+    oid: int
+    body: str
+    is_usable: bool
+    may_replace: bool
+
+
 class _Call(NamedTuple):
     statement: str
     setup: str
-    given: Mapping[str, Parameter]
+
+
+def _checked_call(function: Function, oid: int, tables: _Tables) -> _Call:
+    """Return a call that fails unless the function's names for the tables, and those of the inline form, all
+    mean the tables that were inspected. Each transaction checks, since each may get another session.
+    """
+    names = f"{{comity_rows,comity_spaces,{tables.schema}.comity_rows,{tables.schema}.comity_spaces}}"
+    names = names.replace('"', r"\"")
+    oids = f"{tables.rows_oid},{tables.spaces_oid}"
+    are_same = f"OPERATOR(pg_catalog.=) '{{{oids},{oids}}}'"
+    # Anyone who may create in the schema can take the name of a dropped function or table. So this fails
+    # before the call is planned.
+    before = f"$${names}$$::regclass[] {are_same} AND '{function.full_name}'::regproc::oid = '{oid}'"
+    # The call may have waited for a transaction that replaced the tables. A cast from text is evaluated late.
+    after = f"ordinality > 1 OR $${names}$$::text::regclass[] {are_same}"
+    return _Call(f"{function.call} WHERE {CHECK.format(after)} IS NULL", CHECK.format(before))
 
 
 class Routines:
@@ -143,14 +182,13 @@ class Routines:
     def run(
         self, routine: Routine, given: Mapping[str, Parameter], *, writes: bool, has_ranges: bool = False
     ) -> list[Any]:
-        """Return the routine's rows. Only a call that `writes` creates functions."""
+        """Return the routine's rows. Only a call that `writes` creates or replaces functions."""
         if time.monotonic() >= (self._next_creation_s if writes else self._next_lookup_s):
             self._refresh(creates=writes)
         if call := self._calls.get(routine.name):
             try:
-                arguments = {**given, **call.given}
                 return self._transact(
-                    [call.statement], arguments, writes=writes, has_ranges=has_ranges, setup=call.setup
+                    [call.statement], given, writes=writes, has_ranges=has_ranges, setup=call.setup
                 )
             except Rejected as error:  # It had no effect, unlike a call whose outcome is unknown.
                 if type(error) is not Rejected:  # The cause is known, and is not the function.
@@ -172,25 +210,41 @@ class Routines:
             raise
 
     def _find_calls(self, *, creates: bool) -> dict[str, _Call]:
-        tables = self._transact([FIND_TABLES], {}, writes=False)
-        if not tables or not PLAIN_SCHEMA.fullmatch(tables[0][1]):
+        found = self._transact([FIND_TABLES], {}, writes=False)
+        if not found:
             return {}
-        ((table_oid, schema, may_create, is_shared),) = tables
-        wanted = {each.name: Function(each, self._types, schema) for each in self._routines}
-        names = {"names": " ".join(each.name for each in wanted.values())}
-        stored = self._transact([FIND_FUNCTIONS], names, writes=False)
-        missing = [each.create for each in wanted.values() if all(row[0] != each.name for row in stored)]
-        if missing and creates and may_create:
-            with suppress(EngineError):  # Another process may have been faster.
-                self._transact([BEFORE_CREATE, *missing], {}, writes=True)
-            stored = self._transact([FIND_FUNCTIONS], names, writes=False)
-        oids = {(name, body): oid for name, oid, body, is_usable in stored if is_usable}
+        tables = _Tables(*found[0])
+        creates = creates and tables.may_create
+        if creates and tables.has_misowned_guard:
+            self._try_change(REPLACE_GUARD, tables)
+        if not PLAIN_SCHEMA.fullmatch(tables.schema):
+            return {}
+        wanted = {each.name: Function(each, self._types, tables.schema) for each in self._routines}
+        stored = self._find_functions(wanted.values(), tables)
+        if creates and (changes := _changes(wanted.values(), stored)):
+            self._try_change(changes, tables)
+            stored = self._find_functions(wanted.values(), tables)
+        oids = {(each.name, each.body): each.oid for each in stored if each.is_usable}
         return {
-            routine: _Call(
-                each.call,
-                CHECK_UNCHANGED if is_shared else "NULL",
-                {"function": each.full_name, "function_oid": oid, "table_oid": table_oid},
-            )
+            routine: _checked_call(each, oid, tables)
             for routine, each in wanted.items()
             if (oid := oids.get((each.name, each.body)))
         }
+
+    def _find_functions(self, wanted: Collection[Function], tables: _Tables) -> list[_Stored]:
+        names = " ".join(each.name for each in wanted)
+        rows = self._transact([FIND_FUNCTIONS], {"names": names, "table": tables.rows_oid}, writes=False)
+        return [_Stored(*row) for row in rows]
+
+    def _try_change(self, statements: Sequence[str], tables: _Tables) -> None:
+        with suppress(EngineError):  # Another process may have been faster.
+            self._transact([BEFORE_CREATE, *statements], {"owner": tables.owner}, writes=True)
+
+
+def _changes(wanted: Collection[Function], stored: Sequence[_Stored]) -> list[str]:
+    """Return the statements that give the tables' owner the functions that it lacks."""
+    taken = {each.name for each in stored}
+    replaceable = {(each.name, each.body) for each in stored if each.may_replace}
+    misowned = [each for each in wanted if (each.name, each.body) in replaceable]
+    created = [each.create for each in wanted if each.name not in taken or each in misowned]
+    return [*(each.drop for each in misowned), BECOME_OWNER, *created] if created else []
