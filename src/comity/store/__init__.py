@@ -3,8 +3,8 @@
 `machine/` applies log entries. For keyspaces without a log, `leaderless/` and `crdt/` run the same commands
 on one key at a time. A command is a handler in `commands/` or `types/` plus a table entry in the same module;
 `command_table` collects the entries. A handler works on the keys in `state/`, which `persistence/` writes to
-one of the `engines/`. The layers follow from the top down, and `make lint` checks them. Modules in one row are
-independent of each other, except in that of the command table.
+one of the `engines/`. The layers follow from the top down, and `make lint` checks them. Modules in one row
+are independent of each other, except in that of the command table.
 
     machine/, introspection/, work_commands     the log; `COMMAND` replies; the commands that take a job
     leaderless/                                 keyspaces that have no log

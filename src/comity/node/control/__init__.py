@@ -6,6 +6,22 @@
   drives migrations and rebalancing.
 - `reconfiguration.py` makes groups that manage their own membership follow their views.
 
+All modules, by subject:
+
+    The catalogue          metadata_group, stored_catalogue, reconciler, confirmations, write_drain
+    Failures and views     controller, heartbeats, broken_links, disk_stalls, reconfiguration
+    Admitting members      cluster_key, join_tokens, gateway_roles
+    Lost and old disks     identities, incarnations, old_copies
+    Creating keyspaces     static_keyspaces, database_creation, namesakes
+    Moving keys            migration/, rebalancer, split_merge, split_points
+    SWAPDB                 swap_coordinator, session_copy
+    Settings of groups     logged_settings, feed_activation, memory_limits
+    Search indexes         index_activation, index_expiry, stemming
+    Users                  acl_lease, outdated_users
+    Format versions        cluster_version, shared_format, format_1
+    Discovery by clients   topology, cluster_slots, library_changes, sentinel_ports, sentinel_probes
+    Time                   clock
+
 The catalogue is an immutable value. Functions in `comity.keyspaces` change it, one log entry at a time. No
 node serves a key under a definition that is not active. Failure detectors can be wrong, so safety never
 depends on them.
