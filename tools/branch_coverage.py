@@ -67,6 +67,7 @@ def run_measured(
             queues="also",
             sentinels="also",
             rollbacks="also",
+            rewinds="also",
             sweeps="also",
             combined="also",
             logs="also",

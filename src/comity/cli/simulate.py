@@ -71,6 +71,9 @@ _MESSAGES = _workload_option(
 _ROLLBACKS = _workload_option(
     "rollbacks", "workload that rolls disks back to an earlier copy", "each seed of raft runs it"
 )
+_REWINDS = _workload_option(
+    "rewinds", "workload in which most or all servers go back to earlier copies", "each seed of raft runs it"
+)
 _COMBINED = _workload_option(
     "combined", "workload of transactions, migrations and flushes with a backup", "each seed of raft runs it"
 )
@@ -181,6 +184,7 @@ def simulate(
     logs: Annotated[bool | None, _LOGS] = None,
     messages: Annotated[bool | None, _MESSAGES] = None,
     combined: Annotated[bool | None, _COMBINED] = None,
+    rewinds: Annotated[bool | None, _REWINDS] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -203,7 +207,7 @@ def simulate(
     workloads = {"generated": change_feed or search or generated, "load": load, "crowd": crowd}
     workloads |= {"bystanders": bystanders, "lookalikes": lookalikes, "queues": queues, "logs": logs}
     workloads |= {"sentinels": sentinels, "attachments": attachments, "rollbacks": rollbacks}
-    workloads |= {"messages": messages, "sweeps": sweeps, "combined": combined}
+    workloads |= {"messages": messages, "sweeps": sweeps, "combined": combined, "rewinds": rewinds}
     given: dict[str, object] = {f"--{name}": value for name, value in workloads.items()}
     given |= {"--no-generated": generated is False, "--change-feed": change_feed, "--search": search}
     given |= {"--replication": mode, TWO_PHASE: mode in TWO_PHASE_MODES, "byzantine": mode == "byzantine"}

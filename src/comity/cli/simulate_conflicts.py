@@ -8,7 +8,7 @@ TWO_PHASE = "two-phase"
 _NO_CAMPAIGN = ("--mutants", "--replay", TWO_PHASE)
 _WORKLOADS = (
     *("--load", "--crowd", "--bystanders", "--lookalikes", "--logs", "--messages"),
-    *("--queues", "--sentinels", "--attachments", "--rollbacks", "--sweeps", "--combined"),
+    *("--queues", "--sentinels", "--attachments", "--rollbacks", "--rewinds", "--sweeps", "--combined"),
 )
 """Those besides --generated, which --change-feed and --search imply."""
 _WITH_HISTORY = ("--load", "--crowd", "--bystanders", "--logs")

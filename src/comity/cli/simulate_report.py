@@ -618,6 +618,8 @@ def _format_workload(case: Case) -> str:
         return f"clients of several processes during: {', '.join(case.messages)}"
     if case.rollback:
         return f"producers during the rollback of {case.rollback}"
+    if case.rewind:
+        return f"clients and readers of feeds during a restore ({case.rewind.replication})"
     if case.combined:
         return f"{pluralize(len(case.combined.actions), 'action')} beside a backup"
     if case.sweeps:

@@ -14,7 +14,8 @@ From the top layer down (`pyproject.toml` has the exact order):
   a busy node under faults. `bystanders` checks that trouble stays in its shard. `lookalikes` checks that a
   node groups only requests that are alike. `queues` checks that graceful restarts lose no job.
   `sentinels` checks Sentinel's answers and events. `attachments` passes the rows of an external backend
-  from cluster to cluster. `rollbacks` puts disks back to earlier copies.
+  from cluster to cluster. `rollbacks` puts disks back to earlier copies. `rewinds` does that to most
+  or all servers, while other nodes and the readers of feeds remember the abandoned history.
   `messages` checks what the processes of one backend tell each other.
   `sweeps` runs scripts while keys expire. All use the operator of `harness`.
 - `logs` plans basic cases whose faults aim at elections, catching up and stored logs.

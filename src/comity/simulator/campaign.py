@@ -96,6 +96,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The same for the sweep workload, which only Raft has; see `sweeps`."""
     logs: Literal["no", "also", "only"] = "no"
     """The same for the log workload, which only Raft has; see `logs`."""
+    rewinds: Literal["no", "also", "only"] = "no"
+    """The same for the rewind workload, which runs in seeds of Raft; see `rewinds`."""
 
     @property
     def can_generate(self) -> bool:

@@ -26,6 +26,8 @@ class Oracle:
         self.committed: dict[str, dict[int, tuple[int, bytes]]] = {}
         self.leaders: dict[tuple[str, int], int] = {}
         """(group name, term) -> the node that was first seen to lead in that term."""
+        self.has_forked = False
+        """Whether the servers have abandoned a history, so that an index or a term can have two meanings."""
         self.election_count = 0
         self.applied_entry_count = 0
 
@@ -57,7 +59,7 @@ class Oracle:
         found = (entry.term, blake2b(entry.payload, digest_size=12).digest())
         seen = self.committed.setdefault(name, {}).setdefault(index, found)
         self.applied_entry_count += 1
-        if seen != found:
+        if seen != found and not self.has_forked:
             raise ViolationFound(
                 "state-machine-safety",
                 f"{name}: entry {index} has term {entry.term} on this node, but a different entry "
@@ -80,7 +82,7 @@ class Oracle:
         if term is None:
             return
         leader = self.leaders.setdefault((name, term), node)
-        if leader != node:
+        if leader != node and not self.has_forked:
             raise ViolationFound(
                 "election-safety", f"{name}: nodes {leader} and {node} are both leader in term {term}", node
             )

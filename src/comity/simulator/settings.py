@@ -346,6 +346,24 @@ class Sweep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     trouble: str = ""
 
 
+class Rewind(msgspec.Struct, frozen=True, kw_only=True):
+    """The two histories of the rewind workload; see `rewinds.plan`."""
+
+    replication: str
+    shards: int
+    abandoned_writes: int
+    """The writes between the copies and the restore."""
+    new_writes: int
+    """The writes between the restore and the return of the nodes that keep their state."""
+    filler_bytes: int
+    """If above 1, the size of further values, which make the logs compact."""
+    restarts: bool
+    """Whether the servers restart after the copies, so that both histories begin with an election."""
+    gateway: str
+    voter: str
+    """Whether the gateway, and a voter that keeps its state, are "up", "cut off" or "down" meanwhile."""
+
+
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """In the combined workload, a write of its `number` to `keys`, or else a `command` in `database`."""
 
@@ -427,6 +445,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     sweeps: Sweep | None = None
     combined: Combined | None = None
     logs: str = ""
+    rewind: Rewind | None = None
     format: int = FORMAT
 
     @property

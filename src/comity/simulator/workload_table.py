@@ -29,6 +29,8 @@ from comity.simulator.modes.simulation import mode_simulation
 from comity.simulator.mutants import Mutant
 from comity.simulator.queues.plan import fewer_workers, queue_case
 from comity.simulator.queues.simulation import QueueSimulation
+from comity.simulator.rewinds.plan import rewind_case
+from comity.simulator.rewinds.simulation import RewindSimulation
 from comity.simulator.rollbacks.plan import rollback_case
 from comity.simulator.rollbacks.simulation import RollbackSimulation
 from comity.simulator.rounds import reductions as rounds
@@ -267,6 +269,18 @@ _TABLE = (
         reductions=("faults",),
     ),
     Workload(
+        name="rewinds",
+        option="rewinds",
+        protocols=(RAFT,),
+        case=lambda seed, _: rewind_case(seed),
+        mutant_case=lambda seed, _: rewind_case(seed),
+        owns=lambda case: case.rewind,
+        simulation=RewindSimulation,
+        violation_flags=("is_rewind",),
+        reductions=("faults",),
+        follows_if=(),
+    ),
+    Workload(
         name="combined",
         option="combined",
         protocols=(RAFT,),
@@ -282,7 +296,7 @@ WORKLOADS = {workload.name: workload for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
 OPTIONS = (
     *("load", "crowd", "bystanders", "lookalikes", "queues", "logs", "messages"),
-    *("sentinels", "attachments", "rollbacks", "sweeps", "combined", "generated"),
+    *("sentinels", "attachments", "rollbacks", "rewinds", "sweeps", "combined", "generated"),
 )
 """Their options. If several ask for their workload alone, the first one wins."""
 

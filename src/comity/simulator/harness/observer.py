@@ -60,7 +60,7 @@ class Observer:
     def progress(self) -> str | list[int]:
         """Return what is still going on, or else the version of the backend and of each group with a log."""
         hosts = self.hosts
-        if len(hosts) < len(self._cluster.processes):
+        if len(hosts) < len(self._cluster.processes) - len(self._cluster.replaced_nodes):
             return "a node is not running"
         if any(process.is_busy for process in self._cluster.processes.values()):
             return "a node is waiting for its disk"

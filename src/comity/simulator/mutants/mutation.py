@@ -79,6 +79,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their sweep part."""
     logs: bool = False
     """The same for their log part."""
+    rewinds: bool = False
+    """The same for their rewind part."""
 
 
 def always(value: Any) -> Callable[..., Any]:

@@ -105,6 +105,12 @@ class Environment(ABC):
         """The names of the groups in which a fault has changed a replica's data, by their numbers."""
         self.damaged_nodes: set[int] = set()
         """The nodes whose stored data a fault has damaged or changed."""
+        self.has_forked = False
+        """Whether the servers have abandoned a history. From then on, a node may stop or be refused."""
+        self.fatal_errors: dict[int, str] = {}
+        """The last words of the nodes that have stopped since."""
+        self.replaced_nodes: set[int] = set()
+        """The nodes that a rebuild has replaced with new ones."""
         self.recovered_votes = 0
         """How often a leader has taken a transaction for abandoned."""
         self.boot_count = 0

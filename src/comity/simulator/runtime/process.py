@@ -157,7 +157,8 @@ class Process:
     @property
     def incarnation(self) -> int:
         """The start count in the node's handshakes."""
-        if self.host is not None and (self.host.config.gateway or (self.case.rollback and self.directory)):
+        goes_back = self.case.rollback or self.case.rewind
+        if self.host is not None and (self.host.config.gateway or (goes_back and self.directory)):
             return self.host.start_count
         return self.generation
 
@@ -409,7 +410,7 @@ class Process:
         except EngineError as error:
             self._on_engine_error(error)
             return
-        if host.peers.last_contradiction:
+        if host.peers.last_contradiction and not self.environment.has_forked:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         if not self._turn_due:
             if host.has_work():
@@ -476,7 +477,7 @@ class Process:
         except EngineError as error:
             self._on_engine_error(error)
             return
-        if host.peers.last_contradiction:
+        if host.peers.last_contradiction and not self.environment.has_forked:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         for group, core, commit in commits:
             if core.log.commit > commit and not core.effects.apply:  # The oracle sees effects in a turn.
@@ -523,7 +524,7 @@ class Process:
         return self.environment.network.processes[peer].progress_for(self.number)
 
     def _check_refusal(self, peer: int, reason: str) -> None:
-        if reason and self.environment.has_intact_disk(peer):
+        if reason and self.environment.has_intact_disk(peer) and not self.environment.has_forked:
             raise ViolationFound("refusal", f"the disk of node {peer} is intact, but: {reason}", self.number)
 
     def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
@@ -584,9 +585,8 @@ class Process:
         if self.faulty_node is not None and (self.host.byzantine_replicas or not self.environment.healed):
             self.faulty_node.tamper(turn)
         if self.host.fatal is not None:
-            raise ViolationFound(
-                "invariant", f"the node stopped with a fatal error: {self.host.fatal}", self.number
-            )
+            self._on_fatal_error(self.host.fatal)
+            return
         if self.processor is not None:
             self.processor.charge_turn(self.world.now_ns, self.host.router)
         self._perform_effects(turn)
@@ -602,6 +602,12 @@ class Process:
         self._schedule_wake()
         if self.environment.crash_triggers:
             self._check_crash_triggers(self.host.default.core)
+
+    def _on_fatal_error(self, reason: str) -> None:
+        if not self.environment.has_forked:
+            raise ViolationFound("invariant", f"the node stopped with a fatal error: {reason}", self.number)
+        self.environment.fatal_errors[self.number] = reason
+        self.crash("fatal error")
 
     def _check_crash_triggers(self, core: Any) -> None:
         """Schedule a crash if an active fault targets nodes that have just voted or just become leader."""
