@@ -169,6 +169,8 @@ WITH_SHARED_SCRIPTS = 15
 WITH_ONLY_KEY_LOCKS = 15
 WITH_JOINED_REPLIES = 15
 
+WITH_FEED_DIGESTS = 16
+
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""
 

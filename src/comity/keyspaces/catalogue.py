@@ -246,6 +246,10 @@ class Feed(msgspec.Struct, frozen=True, array_like=True):
     """The migrations whose sources still have events, oldest first."""
     armed_target: int = 0
     """The first target of the latest migration whose targets must record events."""
+    tokens: dict[int, int] = {}
+    """From format 16 on, a random number for each group that a handover has brought into the feed. Servers
+    that return to a disk snapshot can repeat a migration, with the same group IDs but after other events.
+    """
 
 
 class WriteState(msgspec.Struct, frozen=True, kw_only=True):

@@ -149,16 +149,20 @@ def arm(catalogue: Catalogue, name: str) -> Catalogue:
 
 
 def with_feeds_updated(
-    before: Catalogue, after: Catalogue, wall_ms: int, new_epoch: Callable[[], int]
+    before: Catalogue, after: Catalogue, wall_ms: int, new_epoch: Callable[[], int], has_tokens: bool = False
 ) -> Catalogue:
     """Return `after`, which is to replace `before`, with the feeds that follow from it, and without the
     retired groups that no feed needs any more. Return the same object if that changes nothing.
+
+    `new_epoch` draws a random number. `has_tokens` says whether the cluster's format has `Feed.tokens`.
     """
     old, feeds = after.feeds or {}, {}
     for name in switched_on(after):
-        if shards_of(after, name) is None:
+        if (shards := shards_of(after, name)) is None:
             continue
         feed = _continued(old[name], before, after, name, wall_ms) if name in old else None
+        if feed is not None and has_tokens:
+            feed = _with_tokens(feed, shards_of(before, name) or shards, shards, new_epoch)
         feeds[name] = feed or Feed(new_epoch(), before.version + 1)
     if feeds == old:
         return after
@@ -183,6 +187,14 @@ def _continued(feed: Feed, before: Catalogue, after: Catalogue, name: str, wall_
     handovers = tuple(replace(each, at_ms=min(each.at_ms, wall_ms)) for each in handovers)
     oldest_ms = wall_ms - 1000 * limit_of(after, name, RETENTION)
     return replace(feed, handovers=tuple(dropwhile(lambda each: each.at_ms < oldest_ms, handovers)))
+
+
+def _with_tokens(feed: Feed, before: Shards, after: Shards, draw: Callable[[], int]) -> Feed:
+    """Give each new shard a token, and forget those of the groups that have left the feed."""
+    groups = set(after.groups).union(*(each.sources for each in feed.handovers))
+    kept = {number: token for number, token in feed.tokens.items() if number in groups}
+    new = {number: draw() for number in after.groups if number not in before.groups}
+    return replace(feed, tokens=kept | new)
 
 
 def limit_of(catalogue: Catalogue, name: str, setting: str) -> int:

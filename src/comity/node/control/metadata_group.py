@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from comity.formats import phrases, resp
+from comity.formats.versions import WITH_FEED_DIGESTS
 from comity.keyspaces import catalogue, feeds, gateways, indexes
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
@@ -174,7 +175,8 @@ class MetadataGroup:
         def new_epoch() -> int:
             return int.from_bytes(context.random_bytes(8), "big") >> 1 or 1
 
-        return feeds.with_feeds_updated(self.catalogue, after, context.wall_ms, new_epoch)
+        has_tokens = context.format >= WITH_FEED_DIGESTS
+        return feeds.with_feeds_updated(self.catalogue, after, context.wall_ms, new_epoch, has_tokens)
 
     def change(
         self,

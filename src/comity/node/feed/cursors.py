@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
-from functools import lru_cache
+from collections.abc import Iterable, Mapping
+from functools import lru_cache, reduce
+from operator import xor
 from typing import NamedTuple
 from zlib import crc32
 
@@ -11,7 +13,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import Feed
 from comity.placement import Shards
-from comity.store.feed.records import FIRST
+from comity.store.feed.records import FIRST, NO_DIGEST
 
 MARK = b"c"
 """The first character, which names the encoding and keeps a cursor from looking like an option."""
@@ -21,6 +23,9 @@ MAX_CURSOR_BYTES = 64 << 10
 MAX_POSITION = 1 << 62
 CHECKSUM_BYTES = 4
 
+Place = tuple[int, int]
+"""A position in a group, and its digest."""
+
 
 class Cursor(NamedTuple):
     """A reader's progress."""
@@ -29,11 +34,36 @@ class Cursor(NamedTuple):
     """The feed's `Feed.epoch`. It is random, so it also tells keyspaces and clusters apart."""
     positions: dict[int, int]
     """By group ID, the log index up to which the events are consumed, or `FIRST`. Never changed."""
+    digests: dict[int, int] = {}  # noqa: RUF012 - never changed
+    """The digests of those positions that have one; see `comity.store.feed.records`."""
+    lineage: int = 0
+    """The `Feed.tokens` of the groups, combined. It stands for the events before their handovers."""
 
     def encode(self) -> bytes:
-        """Return the text that clients see."""
-        data = _encode(self)
+        """Return the text that clients see. Before format 16 it has only the first two fields."""
+        data = _encode(self if self.digests or self.lineage else (self.epoch, self.positions))
         return MARK + urlsafe_b64encode(_checksum(data) + data).rstrip(b"=")
+
+    @classmethod
+    def at(cls, feed: Feed, places: Mapping[int, Place]) -> Cursor:
+        """Return the cursor with these places, by group ID."""
+        positions = {number: position for number, (position, _) in places.items()}
+        digests = {number: digest for number, (_, digest) in places.items() if digest != NO_DIGEST}
+        return cls(feed.epoch, positions, digests, _lineage_of(feed, places))
+
+    def places(self) -> dict[int, Place]:
+        """Return the place in each group."""
+        return {number: (at, self.digests.get(number, NO_DIGEST)) for number, at in self.positions.items()}
+
+    def agrees_with(self, number: int, digest: int) -> bool:
+        """Return whether the reader may have consumed the events that a group has up to its position, given
+        the group's digest there. A cursor of an earlier format cannot be checked.
+        """
+        return self.digests.get(number, digest) == digest
+
+    def descends_from(self, feed: Feed) -> bool:
+        """Return whether the reader may have come to its groups by the feed's own handovers."""
+        return not self.lineage or self.lineage == _lineage_of(feed, self.positions)
 
     def leads_to(self, feed: Feed, shards: Shards) -> bool:
         """Return whether the feed's handovers lead from the cursor's groups to exactly the current shards."""
@@ -45,12 +75,18 @@ class Cursor(NamedTuple):
 
     def past_handovers(self, feed: Feed, finished: set[int]) -> Cursor:
         """Return the cursor with the targets of each migration whose sources are all `finished`."""
-        positions = dict(self.positions)
+        if not finished:
+            return self
+        places = self.places()
         for handover in feed.handovers:
             if finished.issuperset(handover.sources):
-                positions = {number: at for number, at in positions.items() if number not in handover.sources}
-                positions |= dict.fromkeys(handover.targets, FIRST)
-        return Cursor(self.epoch, positions)
+                places = {number: at for number, at in places.items() if number not in handover.sources}
+                places |= dict.fromkeys(handover.targets, (FIRST, NO_DIGEST))
+        return Cursor.at(feed, places)
+
+
+def _lineage_of(feed: Feed, groups: Iterable[int]) -> int:
+    return reduce(xor, (feed.tokens.get(number, 0) for number in groups), 0)
 
 
 _encode = msgspec.msgpack.Encoder().encode

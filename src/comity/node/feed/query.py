@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from comity.formats import phrases
@@ -14,7 +14,7 @@ from comity.node.feed.cursors import MAX_CURSOR_BYTES, Cursor, parse_cursor
 from comity.placement import Shards
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
-from comity.store.feed.records import Page
+from comity.store.feed.records import NO_DIGEST, Page
 
 NAME = b"COMITY.CHANGES"
 NOW, BEGINNING = b"$", b"0"
@@ -22,6 +22,7 @@ SCOPE = b"SCOPE"
 """In place of a cursor, asks where the keys are whose changes the feed has."""
 DEFAULT_COUNT, MAX_COUNT = 1000, 100_000
 MAX_DATABASE_DIGITS = 9
+ABANDONED = "the cursor is from a history that the cluster has abandoned, as by returning to a disk snapshot"
 
 
 def bad_cursor(reason: str) -> CommandError:
@@ -133,12 +134,24 @@ def find_feed(catalogue: Catalogue, name: str, query: Query) -> FeedView | None:
             "creation of a keyspace or a pause of the feed"
         )
     if query.cursor is not None and not query.cursor.leads_to(feed, shards):
-        raise bad_cursor("the cursor is too old: its shards no longer exist")
+        raise bad_cursor("the cursor is too old, or from an abandoned history: its shards no longer exist")
+    if query.cursor is not None and not query.cursor.descends_from(feed):
+        raise bad_cursor(ABANDONED)
     own = key_prefix(name)
     if not (own.startswith(query.prefix) or query.prefix.startswith(own)):
         raise _error(f"PREFIX applies to whole keys, so here it must begin with '{printable(own)}'")
     foreign = feeds.named_keyspaces(catalogue) if name == DEFAULT else ()
     return FeedView(feed, shards, frozenset(map(str.encode, foreign)))
+
+
+def objection_to(cursor: Cursor, pages: Mapping[int, Page]) -> str:
+    """Return why a cursor cannot continue with the pages that were read at it, by group ID, or ""."""
+    for number, page in pages.items():
+        if page.is_lost and page.start_digest == NO_DIGEST:
+            return "the cursor is too old: changes after it are no longer retained"
+        if page.is_lost or not cursor.agrees_with(number, page.start_digest):
+            return ABANDONED
+    return ""
 
 
 def other_prefixes(catalogue: Catalogue, name: str, query: Query, local_groups: Iterable[str]) -> list[bytes]:

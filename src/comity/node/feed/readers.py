@@ -35,6 +35,7 @@ from comity.node.feed.query import (
     Query,
     bad_cursor,
     find_feed,
+    objection_to,
     other_prefixes,
     parse_query,
 )
@@ -167,7 +168,7 @@ class FeedReaders(Commands):
         """
         if (cursor := reader.query.cursor) is None:
             return None
-        positions, is_among_many = {}, was_waiting and len(self.readers) > 1
+        places, is_among_many = {}, was_waiting and len(self.readers) > 1
         for number, position in cursor.positions.items():
             group = self.router.serving_handle(number)
             if (
@@ -178,13 +179,15 @@ class FeedReaders(Commands):
                 or group.machine.feed.settings.epoch != cursor.epoch
             ):
                 return None
-            positions[number] = group.machine.feed.last_index
-            if position != positions[number] and (
+            feed = group.machine.feed
+            places[number] = feed.last_index, feed.last_digest
+            is_at_end = position == feed.last_index and cursor.agrees_with(number, feed.last_digest)
+            if not is_at_end and (
                 not is_among_many
-                or self._shared.may_match(number, group.machine, position, reader.query.prefix)
+                or self._shared.may_match(number, group.machine, cursor, reader.query.prefix)
             ):
                 return None
-        return Cursor(cursor.epoch, positions)
+        return Cursor.at(view.feed, places)
 
     def _fail(self, reader: Reader, error: bytes) -> None:
         """End an attempt that has met an error. It may be transient, or due to old local state."""
@@ -211,6 +214,7 @@ class FeedReaders(Commands):
             query.keyspace,
             query.prefix,
             cursor.epoch,
+            cursor.lineage,
             *cursor.positions,
         )
         if not connection.login.needs_acl_check and checked in views:
@@ -321,9 +325,8 @@ class FeedReaders(Commands):
             self._fail(reader, errors[0])
         elif query.cursor is None:
             self._begin(reader, view, pages)
-        elif any(page.is_lost for page in pages.values()):
-            error = bad_cursor("the cursor is too old: changes after it are no longer retained")
-            self._fail(reader, replies.error(error.text))
+        elif objection := objection_to(query.cursor, pages):
+            self._fail(reader, replies.error(bad_cursor(objection).text))
         else:
             self._advance(reader, view, query.cursor, pages, errors)
 
@@ -334,13 +337,15 @@ class FeedReaders(Commands):
             reader.skips_retired = True  # Their events are cut off from the later ones.
             self._read(reader)
             return
-        positions = {
-            number: page.entries[0].index - 1 if page.entries else page.position
+        places = {
+            number: (page.entries[0].index - 1, page.entries[0].digest_before)
+            if page.entries
+            else (page.position, page.digest)
             for number, page in pages.items()
         }
         if query.start != NOW and not reader.skips_retired:
-            positions = {number: positions[number] for number in oldest_groups(feed, view.shards)}
-        query.cursor = Cursor(feed.epoch, positions)
+            places = {number: places[number] for number in oldest_groups(feed, view.shards)}
+        query.cursor = Cursor.at(feed, places)
         if query.start == NOW and query.block_ms is None:
             self._reply(reader, query.cursor, [])
         else:
@@ -382,9 +387,9 @@ class FeedReaders(Commands):
         """Move the cursor past the pages. Then reply, read on, or wait."""
         query, now_ns, (events, reached) = reader.query, self.context.now_ns, merged
         at_end = {
-            number for number, page in pages.items() if page.is_at_end and reached[number] == page.position
+            number for number, page in pages.items() if page.is_at_end and reached[number][0] == page.position
         }
-        moved = Cursor(cursor.epoch, cursor.positions | reached)
+        moved = Cursor.at(view.feed, cursor.places() | reached)
         query.cursor = moved.past_handovers(view.feed, set(filter(view.is_retired, at_end)))
         has_more = not at_end.issuperset(query.cursor.positions)
         if events:

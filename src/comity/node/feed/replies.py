@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from heapq import merge
 
 from comity.formats import resp
+from comity.node.feed.cursors import Place
 from comity.node.feed.query import FeedView, Query
 from comity.placement import HASH, Shards
 from comity.store.feed.records import Entry, Page
@@ -13,7 +14,7 @@ from comity.store.feed.records import Entry, Page
 MAX_REPLY_BYTES = 4 << 20
 """A reply takes no further log entry once it has this size."""
 
-Merged = tuple[list[bytes], dict[int, int]]
+Merged = tuple[list[bytes], dict[int, Place]]
 
 _HEADERS = {2: b"*18\r\n", 3: b"%9\r\n"}
 _FIELDS = (
@@ -24,22 +25,22 @@ _BOUNDS = b"$5\r\nslots\r\n%b$5\r\nrange\r\n%b"
 
 
 def merge_pages(pages: Mapping[int, Page], view: FeedView, query: Query, protocol: int) -> Merged:
-    """Return the encoded events of the oldest entries, and the position that each group has then reached.
+    """Return the encoded events of the oldest entries, and the place that each group has then reached.
 
     `pages` is by group ID. Entries are never split, and those of one group keep their order.
     """
     streams = [[(number, entry) for entry in page.entries] for number, page in pages.items() if page.entries]
     events: list[bytes] = []
-    stops: dict[int, int] = {}
+    stops: dict[int, Place] = {}
     size = 0
     for number, entry in merge(*streams, key=lambda each: each[1].time_ms):
         if len(events) >= query.count or size >= MAX_REPLY_BYTES:
-            stops.setdefault(number, entry.index - 1)
+            stops.setdefault(number, (entry.index - 1, entry.digest_before))
         else:
             encoded = _encode_entry(number, entry, view, query.prefix, protocol)
             events += encoded
             size += sum(map(len, encoded))
-    return events, {number: page.position for number, page in pages.items()} | stops
+    return events, {number: (page.position, page.digest) for number, page in pages.items()} | stops
 
 
 def encode_scope(database: int, level: str, prefix: bytes, excluded_prefixes: list[bytes]) -> bytes:

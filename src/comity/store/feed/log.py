@@ -2,6 +2,9 @@
 
 The engine has the records up to the last flush, and memory has the later ones. What is retained depends only
 on the log, because records are trimmed while entries are applied, by replicated time and by their sizes.
+
+A record holds the digest of the positions before it, and its own CRC-32 is the digest of those after it. So
+a reader's digest can be checked whenever its next record is retained, and costs no further read.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
 from struct import Struct
+from zlib import crc32
 
 import msgspec
 
@@ -18,6 +22,7 @@ from comity.store.engines import Engine, layout
 from comity.store.feed.records import (
     FIRST,
     NEWEST,
+    NO_DIGEST,
     OLDEST,
     Entry,
     Event,
@@ -38,6 +43,10 @@ IDLE_TRIM_DELAY_MS = 1000
 Writes = list[tuple[bytes, bytes | None]]
 
 _NUMBER = Struct(">Q")
+_CHAINED = Struct(">QBI")
+"""How a record begins from format 16 on: with its time, `_DIGEST_TAG` and the digest before it."""
+_DIGEST_TAG = 0xCE
+"""Marks a 32-bit number in msgpack. An earlier record has the array of its events in this place."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode_events = msgspec.msgpack.Decoder(list[StoredEvent]).decode
 
@@ -49,9 +58,26 @@ class _Header(msgspec.Struct, array_like=True):
     last_index: int = 0
     retained_bytes: int = 0
     rewind: tuple[int, int] = (0, 0)
+    last_digest: int = NO_DIGEST
 
 
 _decode_header = msgspec.msgpack.Decoder(_Header).decode
+
+
+def _is_chained(record: bytes) -> bool:
+    return record[_NUMBER.size] == _DIGEST_TAG
+
+
+def _digest_of(data: bytes) -> int:
+    return crc32(data) or NO_DIGEST + 1
+
+
+def _digest_before(record: bytes) -> int:
+    return int(_CHAINED.unpack_from(record)[2]) if _is_chained(record) else NO_DIGEST
+
+
+def _digest_after(record: bytes) -> int:
+    return _digest_of(record) if _is_chained(record) else NO_DIGEST
 
 
 class FeedLog:
@@ -69,6 +95,8 @@ class FeedLog:
         self._start_index = header.start_index
         self.trimmed_through = header.trimmed_through
         self.last_index = header.last_index
+        self.last_digest = header.last_digest
+        """The digest of the position `last_index`."""
         self.retained_bytes = header.retained_bytes
         self._rewind = header.rewind
         """The log index at which the clock was last moved back, and the time to which."""
@@ -85,19 +113,26 @@ class FeedLog:
 
     # -- applying entries
 
-    def configure(self, settings: FeedSettings, index: int) -> None:
-        """Adopt settings at the end of the log entry `index`."""
+    def configure(self, settings: FeedSettings, index: int, time_ms: int, has_digests: bool) -> None:
+        """Adopt settings at the end of the log entry `index`, whose format may have digests."""
         if settings.epoch != self.settings.epoch:
             self._start_index = self.trimmed_through = self.last_index = index
+            self.last_digest = _digest_of(_encode((index, time_ms))) if has_digests else NO_DIGEST
             self.retained_bytes = self.unflushed_bytes = 0
             self._indexes, self._records, self._trimmed_indexes = [], [], []
             self._oldest.clear()
             self._must_clear = bool(self._must_clear or self.settings.epoch)
         self.settings = settings
 
-    def append(self, index: int, time_ms: int, events: list[StoredEvent]) -> int:
-        """Add the record of a log entry, and return its size."""
-        record = _NUMBER.pack(time_ms) + _encode(events)
+    def append(self, index: int, time_ms: int, events: list[StoredEvent], has_digests: bool) -> int:
+        """Add the record of a log entry, and return its size. Digests continue once they have begun, even
+        if a new leader logs an entry before it has learned of the format.
+        """
+        if has_digests or self.last_digest != NO_DIGEST:
+            record = _CHAINED.pack(time_ms, _DIGEST_TAG, self.last_digest) + _encode(events)
+            self.last_digest = _digest_of(record)
+        else:
+            record = _NUMBER.pack(time_ms) + _encode(events)
         self._indexes.append(index)
         self._records.append(record)
         self.last_index = index
@@ -162,13 +197,17 @@ class FeedLog:
         epoch = self.settings.epoch
         named = {FIRST: self._start_index, OLDEST: self.trimmed_through, NEWEST: self.last_index}
         position = named.get(after, after)
-        if not self.trimmed_through <= position <= self.last_index:
+        if position < self.trimmed_through:
             return Page(epoch, True, position, False, []), 0
-        entries, examined = [], 0
-        for index, record in self._step_after(position):
+        if position > self.last_index:
+            return Page(epoch, True, position, False, [], self.last_digest), 0
+        entries, examined, start_digest, record = [], 0, self.last_digest, b""
+        for step, (index, record) in enumerate(self._step_after(position)):
             position = index
+            if not step:
+                start_digest = _digest_before(record)
             self._expect(decoding_work(record))
-            stored = _decode_events(memoryview(record)[_NUMBER.size :])
+            stored = _decode_events(memoryview(record)[(_CHAINED if _is_chained(record) else _NUMBER).size :])
             examined += len(stored)
             events = [
                 Event(ordinal, *event)
@@ -176,10 +215,12 @@ class FeedLog:
                 if event[1] is None or event[1].startswith(prefix)
             ]
             if events:
-                entries.append(Entry(index, _NUMBER.unpack_from(record)[0], events))
+                entries.append(Entry(index, _NUMBER.unpack_from(record)[0], events, _digest_before(record)))
                 if (count := count - len(events)) <= 0:
                     break
-        return Page(epoch, False, position, position == self.last_index, entries), examined
+        is_at_end = position == self.last_index
+        digest = self.last_digest if is_at_end else _digest_after(record)
+        return Page(epoch, False, position, is_at_end, entries, start_digest, digest), examined
 
     def _step_after(self, position: int) -> Iterator[tuple[int, bytes]]:
         room = STEP_BYTES
@@ -213,8 +254,12 @@ class FeedLog:
             self.last_index,
             self.retained_bytes,
             self._rewind,
+            self.last_digest,
         )
-        return b"" if header == _Header() else _encode(header)
+        if header == _Header():
+            return b""
+        # Scrubs compare these bytes with those of earlier releases, which end before the digest.
+        return _encode(msgspec.structs.astuple(header)[:-1] if self.last_digest == NO_DIGEST else header)
 
     def begin_flush(self) -> tuple[Writes, list[tuple[bytes, bytes]]]:
         """Return the engine writes of a flush, and the ranges that it must clear first."""

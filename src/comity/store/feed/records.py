@@ -1,6 +1,9 @@
 """The settings, events and pages of a group's change feed, and the internal commands that carry them.
 
 A position is a log index. A reader at position p has consumed the events of all entries up to p.
+
+A position alone does not name a history, because servers that return to a disk snapshot use their indexes
+again. So from format 16 on each position has a digest of all records up to it. `NO_DIGEST` precedes those.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ NEWEST = -2
 """In place of a position: start after the newest event."""
 FIRST = -3
 """In place of a position: start where the epoch began. That is lost once any event has been trimmed."""
+
+NO_DIGEST = 0
 
 READY_KEY = b"\0comity-change-feed"
 """What a node puts among a state machine's blocked keys while a reader waits for events."""
@@ -90,6 +95,8 @@ class Entry(msgspec.Struct, array_like=True):
     index: int
     time_ms: int
     events: list[Event]
+    digest_before: int = NO_DIGEST
+    """The digest of the position `index - 1`."""
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -103,6 +110,10 @@ class Page(msgspec.Struct, array_like=True):
     is_at_end: bool
     """Whether the group has no later events."""
     entries: list[Entry]
+    start_digest: int = NO_DIGEST
+    """The digest of the requested position. Beyond the newest event, it is that of the end."""
+    digest: int = NO_DIGEST
+    """The digest of `position`."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -126,8 +137,11 @@ def decoding_work(data: bytes) -> int:
 
 
 def encode_page(page: Page) -> bytes:
-    """Encode the reply to `read_command`."""
-    return bulk(_encode(page))
+    """Encode the reply to `read_command`. Without digests it is that of earlier formats, byte for byte."""
+    if page.start_digest != NO_DIGEST or page.digest != NO_DIGEST:
+        return bulk(_encode(page))
+    entries = [(entry.index, entry.time_ms, entry.events) for entry in page.entries]
+    return bulk(_encode((page.epoch, page.is_lost, page.position, page.is_at_end, entries)))
 
 
 def decode_page(reply: bytes) -> Page:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
+from comity.formats.versions import WITH_FEED_DIGESTS
 from comity.store.command_table import INTERNAL, TABLE, find
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
@@ -162,12 +163,13 @@ class Recorder(Relay):
         there were events or settings.
         """
         context, feed, added_bytes = self._context, self._context.feed, 0
+        has_digests = context.format >= WITH_FEED_DIGESTS
         if self._events:
-            added_bytes = feed.append(context.index, context.now_ms, self._events)
+            added_bytes = feed.append(context.index, context.now_ms, self._events, has_digests)
             self._events, self._value_room, self._last_part = [], MAX_ENTRY_VALUE_BYTES, None
             context.generated_bytes += added_bytes  # The node flushes by it, and a short entry can add much.
         if (settings := self.next_settings) is not None:
-            feed.configure(settings, context.index)
+            feed.configure(settings, context.index, context.now_ms, has_digests)
         feed.trim(context.now_ms, added_bytes)
         self.forward_totals()
         return added_bytes > 0 or settings is not None

@@ -1,9 +1,10 @@
 """What a group's change feed records, how long it retains it, and how it is read."""
 
+import msgspec
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import WITH_CHANGE_FEED
+from comity.formats.versions import WITH_CHANGE_FEED, WITH_FEED_DIGESTS
 from comity.security.ciphers import Cipher
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
@@ -18,6 +19,7 @@ from comity.store.feed.records import (
     MAX_ENTRY_VALUE_BYTES,
     MAX_VALUE_BYTES,
     NEWEST,
+    NO_DIGEST,
     OLDEST,
     FeedSettings,
     FeedState,
@@ -213,7 +215,7 @@ def test_a_page_ends_between_entries_and_passes_other_prefixes():
     assert summary(replica, 2, b"a") == "set a3; flush *"
     last = page(replica, 4, b"a")
     assert (last.entries, last.position, last.is_at_end) == ([], 5, True)
-    assert page(replica, NEWEST) == last
+    assert page(replica, NEWEST) == msgspec.structs.replace(last, start_digest=last.digest)
     assert page(replica, 6).is_lost
 
 
@@ -389,3 +391,27 @@ def test_a_paused_group_keeps_its_events_and_takes_patches_of_an_expired_copy():
     target.run(configure(3))
     tick(target, 0)
     assert summary(target) == "set a; expired list"
+
+
+def test_digests_begin_with_their_format_and_do_not_depend_on_where_records_are_stored():
+    replica = Replica(Log(format=WITH_FEED_DIGESTS - 1))
+    replica.run(configure())
+    run(replica, "SET a 1")
+    assert len(msgspec.msgpack.decode(replica.machine.feed.header())) == 6
+    (reply,) = replica.machine.read([read_command(OLDEST, b"", 9)], 2)
+    *fields, (entry,) = msgspec.msgpack.decode(reply.partition(b"\r\n")[2][:-2])
+    assert (len(fields), len(entry)) == (4, 3)
+    ends = {replica.machine.feed.last_index: NO_DIGEST}
+    for replica.log.format in (WITH_FEED_DIGESTS, WITH_FEED_DIGESTS - 1, WITH_FEED_DIGESTS):
+        run(replica, "SET a 1")
+        ends[replica.machine.feed.last_index] = replica.machine.feed.last_digest
+    assert len(set(ends.values())) == 4
+    replica.flush()
+    replica.sync()
+    replica.crash()
+    copy = Replica(replica.log)
+    copy.copy_from(replica)
+    for feed in (replica.machine.feed, copy.machine.feed):
+        pages = {at: feed.read(at, b"", 1)[0] for at in ends}
+        assert {at: page.start_digest for at, page in pages.items()} == ends
+        assert all(page.digest == ends[page.position] for page in pages.values())
