@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from comity.replica import AddMember, Member, Operation, PromoteMember, RemoveMember
+from comity.replica import AddMember, Member, Operation, ReplaceMembers
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.lost_disk import wipe_gateway
 from comity.simulator.runtime.cluster import Cluster
@@ -95,13 +95,11 @@ class Advice:
             return
         members = leader.host.metadata_group.members
         change: Operation
-        if old in members.everyone():
-            change = RemoveMember(old)
-        elif new not in members.everyone():
-            change = AddMember(self._cluster.members[new - 1])
-        elif new not in members.voters:
-            change = PromoteMember(new)
-        else:
+        if old not in members.everyone():
             del self._successors[old]
             return
+        if new in members.everyone():
+            change = ReplaceMembers(tuple(sorted({*members.voters, new} - {old})))
+        else:
+            change = AddMember(self._cluster.members[new - 1])
         leader.deliver(leader.generation, leader.host.administer, "default", change, lambda _: None)

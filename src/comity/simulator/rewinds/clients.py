@@ -77,19 +77,31 @@ class Callers:
         client.send(requests)
 
 
+class Reader(Consumer):
+    """A consumer that knows which events it has asked for after the restore."""
+
+    old_event_count: int | None = None
+    """How many events it had when it first did so."""
+
+    def write(self, data: bytes) -> None:
+        if self.cluster.has_forked and self.old_event_count is None:
+            self.old_event_count = len(self.events)
+        super().write(data)
+
+
 class Readers:
     """The readers of one change feed, by the time from which their cursors are."""
 
     def __init__(self, cluster: Cluster, feed: str) -> None:
         stream = SeededRng(cluster.case.seed, f"readers of {feed}")
         self.early, self.late, self.steady, self.fresh, self.last = (
-            Consumer(cluster, feed.encode(), BEGINNING, stream) for _ in range(5)
+            Reader(cluster, feed.encode(), BEGINNING, stream) for _ in range(5)
         )
         """`early` rests from before the copies, and `late` from just before the restore. `steady` never
         rests. `fresh` begins after the restore, and `last` reads the final history.
         """
 
-    def by_name(self) -> dict[str, Consumer]:
+    def by_name(self) -> dict[str, Reader]:
         """Return all readers, each with a description of its cursor."""
         return {
             "of the final history": self.last,
@@ -101,21 +113,30 @@ class Readers:
 
     def check(self, final: dict[str, Any]) -> None:
         """Require that each reader has got exactly the final history, or a rejection that it may get."""
-        history = _by_shard(self.last.events)
+        history = self.last.events
         for name, reader in self.by_name().items():
             cursor = f"a cursor of {reader.feed.decode()} {name}"
+            recent = reader.events[reader.old_event_count :] if reader.old_event_count is not None else []
+            if abandoned := _missing(recent, history):
+                detail = f"after the restore, {cursor} has led to the abandoned events {abandoned}"
+                raise ViolationFound("feed", detail)
             if reader.bad_cursor and reader not in (self.late, self.steady):
                 raise ViolationFound("feed", f"{cursor} is rejected: {reader.bad_cursor!r}", reader.node)
-            if not reader.bad_cursor and _by_shard(reader.events) != history:
-                missed = [each.position for each in self.last.events if each not in reader.events]
-                unknown = [each.position for each in reader.events if each not in self.last.events]
-                detail = f"{cursor} is accepted, but misses {missed} and has the abandoned {unknown}"
+            if not reader.bad_cursor and _by_shard(reader.events) != _by_shard(history):
+                detail = (
+                    f"{cursor} is accepted, but its reader lacks the events {_missing(history, reader.events)}"
+                    f" and has the abandoned ones {_missing(reader.events, history)}"
+                )
                 raise ViolationFound("feed", detail, reader.node)
         latest = {event.key: event.change.value for event in self.last.events}
         for key in (*COUNTERS, *LOCKS):
             is_ours = key.startswith(PREFIXES[1]) == (self.last.feed.decode() == KEYSPACE)
             if is_ours and latest.get(key.encode()) != (final[key] and final[key].encode()):
                 raise ViolationFound("feed", f"the feed does not end with {key} = {final[key]}")
+
+
+def _missing(events: list[Event], among: list[Event]) -> list[str]:
+    return ["-".join(map(str, each.position)) for each in events if each not in among]
 
 
 def _by_shard(events: list[Event]) -> list[Event]:
