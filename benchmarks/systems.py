@@ -32,7 +32,7 @@ from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
-RELEASE = "bb0b191e"
+RELEASE = "31d36502"
 """The commit of the previous release."""
 
 

@@ -24,6 +24,7 @@ from tests.releases.old_sources import (
     FIFTH,
     FIRST,
     FOURTH,
+    NINTH,
     RELEASES,
     SECOND,
     SEVENTH,
@@ -75,7 +76,9 @@ OBJECT_BLOCKS = {
 }
 TEST_BLOCKS = ("testing#0", "testing#1")
 ELECTION_BLOCKS = {"coordination#0": "running", "coordination#1": "starting"}
+SIMULATED_BLOCKS = ("testing-asyncio-programs#0", "testing-asyncio-programs#1")
 RUN = {
+    NINTH: {*SIMULATED_BLOCKS, "model-checker#0", "workbench#1"},
     EIGHTH: {*ELECTION_BLOCKS},
     SEVENTH: {*OBJECT_BLOCKS, *TEST_BLOCKS},
     SIXTH: LIBRARY_BLOCKS | CLIENT_BLOCKS,
@@ -125,6 +128,7 @@ NOT_RUN = {
         **{f"source-guide#{number}": "a patch to comity's own source" for number in (1, 2)},
         **{f"frameworks#{number}": "settings of Celery and RQ" for number in range(3)},
     },
+    NINTH: {},
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
 all_releases = pytest.mark.parametrize("release", RELEASES)
@@ -541,3 +545,23 @@ def test_block_passes_with_the_fixtures_of_the_plugin(name):
 def test_election_block_is_elected_and_does_its_jobs(name, verb, capsys):
     run_block(EIGHTH, name)
     assert re.fullmatch(rf"{verb} the jobs with token \d+\n", capsys.readouterr().out)
+
+
+# -- the ninth release
+
+
+@pytest.mark.parametrize("name", SIMULATED_BLOCKS)
+def test_simulated_program_passes_its_assertions(name):
+    run_block(NINTH, name)
+
+
+def test_model_with_a_specification_holds():
+    Path("lock.py").write_text(blocks_of(NINTH)["model-checker#0"])
+    done = cli("explore lock.py")
+    assert (done.returncode, "HELD" in done.stdout) == (0, True), done.stdout + done.stderr
+
+
+@pytest.mark.processes
+def test_own_workload_judges_the_broadcast_example():
+    write_examples(NINTH, Path())
+    run_block(NINTH, "workbench#1")

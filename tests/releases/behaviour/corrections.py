@@ -1,10 +1,6 @@
 """The tests of the last release that expect a wrong result, or the refusal of what is now supported."""
 
-CORRECTED: dict[str, str] = {
-    "tests/unit/blocks/replicated/test_waiters.py::test_asyncio_client_is_rejected_with_advice": (
-        "It expects a TypeError for an AsyncClient, which ReplicatedObject now accepts."
-    ),
-}
+CORRECTED: dict[str, str] = {}
 """A test's ID, with or without its parameters -> the wrong result that it expects, and the right one.
 
 Nothing else belongs here: a better design or a new limit is no correction. The next release empties the list.
