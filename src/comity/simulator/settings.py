@@ -362,6 +362,8 @@ class Rewind(msgspec.Struct, frozen=True, kw_only=True):
     gateway: str
     voter: str
     """Whether the gateway, and a voter that keeps its state, are "up", "cut off" or "down" meanwhile."""
+    splits: tuple[bool, bool] = (False, False)
+    """Whether the keyspace gets another shard in the abandoned history, and in the new one."""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -124,8 +124,8 @@ class Readers:
                 raise ViolationFound("feed", f"{cursor} is rejected: {reader.bad_cursor!r}", reader.node)
             if not reader.bad_cursor and _by_shard(reader.events) != _by_shard(history):
                 detail = (
-                    f"{cursor} is accepted, but its reader lacks the events {_missing(history, reader.events)}"
-                    f" and has the abandoned ones {_missing(reader.events, history)}"
+                    f"{cursor} is accepted, but its reader lacks {_missing(history, reader.events)}"
+                    f" and has the abandoned {_missing(reader.events, history)}"
                 )
                 raise ViolationFound("feed", detail, reader.node)
         latest = {event.key: event.change.value for event in self.last.events}

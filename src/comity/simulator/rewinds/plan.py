@@ -9,10 +9,11 @@ from comity.simulator.runtime.volume import COPY_DISK, ROLLBACK
 from comity.simulator.settings import Case, Fault, Rewind, Settings
 
 UP, CUT_OFF, DOWN = "up", "cut off", "down"
-SIZES = ((1, 1), (3, 3), (3, 2), (3, 2))
+SIZES = ((1, 1), (3, 3), (3, 2), (3, 2), (1, 1), (3, 3), (3, 2), (5, 3))
 """How many servers there are, and how many of them go back. Seeds take these in turn."""
 MODES = ("raft", "chain", "raft", "primary-backup", "raft")
 """Seeds take these in turn too. Their number shares no factor with that of `SIZES`."""
+SPLITS = (*[(False, False)] * 6, (True, False), (False, True), (True, True))
 LONG_LOG_BYTES = 1 << 20
 RECOVERY_MS = 30_000
 
@@ -32,6 +33,7 @@ def rewind_case(seed: int) -> Case:
         restarts=stream.chance(0.5),
         gateway=stream.pick((UP, CUT_OFF, DOWN)),
         voter=stream.pick((UP, CUT_OFF, CUT_OFF, DOWN, DOWN)),
+        splits=SeededRng(seed, "splits").pick(SPLITS),
     )
     rollback = Fault(
         at_ms=0, kind=ROLLBACK, nodes=nodes, duration_ms=stream.pick((20, 600, 3000)), amount=stream.below(2)

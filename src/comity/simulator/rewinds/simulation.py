@@ -89,6 +89,7 @@ class RewindSimulation(Simulation):
         cluster, plan = self.cluster, self._plan
         for node in rollback.nodes if plan.restarts else ():
             self.nemesis.inject(Fault(at_ms=0, kind="crash", nodes=(node,), duration_ms=20))
+        self._split(rollback.nodes[0], plan.splits[0])
         self._grow(plan.abandoned_writes)
         self._catch_up(each.late for each in self.feeds)
         returns = [self._send_away(node) for node in cluster.processes if node not in rollback.nodes]
@@ -97,9 +98,17 @@ class RewindSimulation(Simulation):
         cluster.has_forked = cluster.oracle.has_forked = True
         self.world.run_until(self.world.now_ns + rollback.duration_ms * MILLISECOND_NS)
         self.advice.watch()
+        self._split(rollback.nodes[0], plan.splits[1])
         self._grow(plan.new_writes)
         for bring_back in returns:
             bring_back()
+
+    def _split(self, node: int, is_planned: bool) -> None:
+        """Ask for another shard after the first few writes. The request may fail."""
+        if is_planned:
+            self._grow(2)
+            shards = str(self._plan.shards + 1)
+            self.cluster.processes[node].send_command("KEYSPACE", "ALTER", KEYSPACE, "SHARDS", shards)
 
     def _send_away(self, node: int) -> Callable[[], None]:
         """Do to a node that keeps its state what the plan says. Return the function that ends this."""
