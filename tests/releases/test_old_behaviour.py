@@ -93,6 +93,7 @@ def test_each_failure_needs_a_correction_and_each_correction_a_failure(failed, c
         ("def test_it(): patch('comity.inner.LIMIT', Open)", False),
         ("def test_it(): setattr(comity, 'Hidden', 1)", False),
         ("def test_it(later): Open()\ndef later(): Hidden()", False),
+        ("def later(): Hidden()\n@mark.usefixtures('later')\ndef test_it(): Open()", False),
         ("def test_it(): Open()\n@fixture(autouse=True)\ndef each(): Hidden()", False),
     ],
 )

@@ -83,6 +83,8 @@ class Selection:
             match node:
                 case ast.Name(id=name) | ast.arg(arg=name):
                     needed.add(name)
+                case ast.Call(func=ast.Attribute(attr="usefixtures"), args=names):
+                    needed |= {each.value for each in names if isinstance(each, ast.Constant)}
                 case ast.Import() | ast.ImportFrom():
                     targets = [target for _, target in _imports(node)]
                 case ast.Attribute(value=ast.Name(id="self")):
