@@ -95,7 +95,7 @@ class RewindSimulation(Simulation):
         returns = [self._send_away(node) for node in cluster.processes if node not in rollback.nodes]
         self.nemesis.inject(rollback)
         self.restored_ns = self.world.now_ns
-        cluster.has_forked = cluster.oracle.has_forked = True
+        cluster.oracle.has_forked = True
         self.world.run_until(self.world.now_ns + rollback.duration_ms * MILLISECOND_NS)
         self.advice.watch()
         self._split(rollback.nodes[0], plan.splits[1])

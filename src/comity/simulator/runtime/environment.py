@@ -105,10 +105,8 @@ class Environment(ABC):
         """The names of the groups in which a fault has changed a replica's data, by their numbers."""
         self.damaged_nodes: set[int] = set()
         """The nodes whose stored data a fault has damaged or changed."""
-        self.has_forked = False
-        """Whether the servers have abandoned a history. From then on, a node may stop or be refused."""
         self.fatal_errors: dict[int, str] = {}
-        """The last words of the nodes that have stopped since."""
+        """The last words of the nodes that have stopped since `has_forked`."""
         self.replaced_nodes: set[int] = set()
         """The nodes that a rebuild has replaced with new ones."""
         self.recovered_votes = 0
@@ -136,6 +134,11 @@ class Environment(ABC):
         """When each group last lost its leader by a planned transfer."""
         self._connections: dict[int, ClientEndpoint] = {}
         self._next_connection = 0
+
+    @property
+    def has_forked(self) -> bool:
+        """Whether the servers have abandoned a history. From then on, a node may stop or be refused."""
+        return self.oracle.has_forked
 
     @abstractmethod
     def may_lose(self, number: int) -> bool:
