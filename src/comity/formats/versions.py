@@ -27,7 +27,8 @@ format what is new in it
 15     incarnations rise by random steps; members record each other's progress; a script can
        stop a shard's clock; an entry rejects a time that only its log has passed; a backup's
        runs are ordered by log position
-16     replicas and cursors can tell two histories apart
+16     replicas and cursors can tell two histories apart; the version of a key in a
+       backend depends on its content
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -170,6 +171,7 @@ WITH_ONLY_KEY_LOCKS = 15
 WITH_JOINED_REPLIES = 15
 
 WITH_FEED_DIGESTS = 16
+WITH_CONTENT_VERSIONS = 16
 
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""

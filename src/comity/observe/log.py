@@ -16,6 +16,7 @@ FORMATS = ("auto", "json", "console")
 
 WARNINGS = frozenset(
     {
+        "backend went back",
         "client closed: it does not take its answers",
         "clients closed: the node is cut off",
         "a replica has voted twice",

@@ -58,6 +58,7 @@ MESSAGES = {
     "disk stalled": "Disk is stalled",
     "divided anew": "Splitting or merging shards",
     "engine failed": "External backend request failed",
+    "backend went back": "External backend was restored or lost writes; flushed caches and aborted watches",
     "engine is back": "External backend is available again",
     "erasing in an engine failed, and is tried again": (
         "Could not delete old data from an external backend; retrying"

@@ -6,8 +6,10 @@ import msgspec
 
 from comity.node.clients.command_info import CommandInfo, without_once
 
-_SEVERAL_WATCHES: tuple[int, list[bytes]] = (-1, [])
-"""The value of `Multi.unconfirmed_watch` once another WATCH has followed the one that failed."""
+_ABORTED: tuple[int, list[bytes]] = (-1, [])
+"""The value of `Multi.unconfirmed_watch` that no WATCH can confirm, as when another has followed the one that
+failed.
+"""
 
 
 class Multi(msgspec.Struct, eq=False):
@@ -86,7 +88,7 @@ class Multi(msgspec.Struct, eq=False):
     def begin_watch(self, database: int, keys: list[bytes]) -> None:
         """Record that the client has asked to watch `keys`. Until `confirm_watch`, EXEC aborts."""
         watch = (database, keys)
-        self.unconfirmed_watch = watch if self.unconfirmed_watch in (None, watch) else _SEVERAL_WATCHES
+        self.unconfirmed_watch = watch if self.unconfirmed_watch in (None, watch) else _ABORTED
 
     def add_watches(self, group_id: int, keys: list[bytes], versions: list[tuple[int, int]]) -> None:
         """Record the versions of keys in one group. A key that is already watched keeps its version."""
@@ -97,8 +99,17 @@ class Multi(msgspec.Struct, eq=False):
 
     def confirm_watch(self) -> None:
         """Record that all keys of the last `begin_watch` are watched."""
-        if self.unconfirmed_watch is not _SEVERAL_WATCHES:
+        if self.unconfirmed_watch is not _ABORTED:
             self.unconfirmed_watch = None
+
+    def abort_watches(self) -> None:
+        """Make EXEC abort, whatever versions the watched keys have by then."""
+        self.unconfirmed_watch = _ABORTED
+
+    def withdraw_watch(self, unconfirmed: tuple[int, list[bytes]] | None) -> None:
+        """Undo the `begin_watch` of a mistaken WATCH, before which `unconfirmed` was the unconfirmed one."""
+        if unconfirmed is not None or self.unconfirmed_watch is not _ABORTED:
+            self.unconfirmed_watch = unconfirmed
 
     def unwatch(self) -> None:
         """Unwatch all keys."""

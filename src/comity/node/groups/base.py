@@ -28,6 +28,7 @@ from comity.keyspaces.options import (
     is_log_replicated,
 )
 from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
@@ -281,6 +282,9 @@ class GroupHandle:
     def key_size(self, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not know it."""
         return 0
+
+    def on_watched(self, connection: Connection, keys: list[bytes]) -> None:
+        """Note that a client of this node has begun to watch keys of the group."""
 
     @property
     def observes_changes(self) -> bool:

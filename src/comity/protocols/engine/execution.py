@@ -29,6 +29,8 @@ class Snapshot:
         """The rows that the first read includes on the chance that they are needed."""
         self.rounds = 0
         """The number of reads so far."""
+        self.watch_count = 0
+        """The number of WATCH commands that the node had answered before the first read."""
         self.seed = 0
         """Decides the random choices of all runs, so that a repeated run needs the same rows."""
         self.rows: dict[bytes, Row] = {}

@@ -114,4 +114,6 @@ def test_polls_do_not_pile_up_while_the_backend_hangs(cluster, client):
     cluster.run(100)
     cluster.delayed = []
     cluster.run(6000)
-    assert len(cluster.delayed) <= 5, "the feed, the awaited keys, two sweeps and the health check"
+    assert len(cluster.delayed) <= 6, (
+        "the feed, the awaited keys, two sweeps, and checks of health and restores"
+    )

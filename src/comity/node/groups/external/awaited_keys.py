@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from comity.node.groups.external.headers import read_versions
+from comity.node.groups.external.watched_keys import content_version
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (
@@ -97,5 +98,5 @@ def _read_versions(space: Space, keys: Sequence[bytes], engine: Engine) -> dict[
     places = [place_of(key) for key in keys if len(key) <= abilities.key_bytes]
     while (done := len(versions)) < len(places):
         rows = read_versions(engine, space, places[done : done + abilities.keys_at_once])
-        versions.update({row.place[PLACE_BYTES:]: row.version for row in rows})
+        versions.update({row.place[PLACE_BYTES:]: content_version(row) for row in rows})
     return versions

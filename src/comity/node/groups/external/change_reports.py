@@ -35,6 +35,11 @@ class ChangeReports:
         """The same as a heap, which may also have later times of a key."""
         self._size_bytes = 0
 
+    @property
+    def are_wanted(self) -> bool:
+        """Whether a BCAST client of any node depends on the reports."""
+        return bool(self._listeners)
+
     def on_local_writes(self, rows: Iterable[Row]) -> None:
         """Report the keys of rows that this node has written, or may have."""
         if not self._listeners:

@@ -23,6 +23,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import ALL_VALUES, CLIENTS, DIVIDED, node_place, watch_place
+from comity.node.groups.external.watched_keys import content_version
 from comity.protocols.engine import contract
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, place_of
 from comity.protocols.engine.execution import Snapshot
@@ -88,6 +89,8 @@ class Surroundings(NamedTuple):
     seed: int
     """A random number of 64 bits, from which the IDs of new collections follow."""
     earlier_clients: EarlierClients
+    has_content_versions: bool = False
+    """Whether every node that may check a version knows `content_version`."""
 
 
 class _Nodes(Rows):
@@ -422,7 +425,8 @@ class Draft(RegisterContext):
         """Return a key's version, and for a WATCH of a missing key the token of the row that records it."""
         if (cell := self.cell(key)) is not None:
             self.is_premature |= key in self.dirty and self._name in _VERSION_COMMANDS
-            return cell[VERSION], 0
+            has_content = self.surroundings.has_content_versions
+            return self._content_version(key, cell) if has_content else cell[VERSION], 0
         if self._name != b"WATCH":
             return 0, ANY_DELETION
         record = self._watch_record(key)
@@ -434,11 +438,15 @@ class Draft(RegisterContext):
     def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
         cell = self.cell(key)
         if version or cell is not None:
-            return cell is not None and cell[VERSION] == version
+            return cell is not None and version in (cell[VERSION], self._content_version(key, cell))
         if deleted == ANY_DELETION:
             return True
         record = self._watch_record(key)
         return record is not None and int.from_bytes(client_data(record)[:8]) >> 1 == deleted
+
+    def _content_version(self, key: bytes, cell: Cell) -> int:
+        row = self.snapshot.rows.get(place_of(key))
+        return content_version(row) if row and row.version == cell[VERSION] else UNCOMMITTED
 
     def _watch_record(self, key: bytes) -> bytes | None:
         place = watch_place(key)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
 from comity.formats.versions import (
     WITH_BACKEND_TRANSACTIONS,
+    WITH_CONTENT_VERSIONS,
     WITH_ENTRY_FORMATS,
     WITH_PAUSE_REQUESTS,
     WITH_ROW_CACHE,
@@ -26,6 +27,7 @@ from comity.node.groups.external.layout import (
     watch_place,
 )
 from comity.node.groups.external.row_cache import CachedSnapshot, RowCache
+from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.batches import Command
 from comity.protocols.engine.contract import (
@@ -77,9 +79,11 @@ class BackendExecutor:
         limits: StoreLimits,
         earlier_clients: EarlierClients,
         on_expiring_key: Callable[[bytes, int], None],
+        watches: WatchedKeys,
+        on_rows_read: Callable[[Iterable[Row]], None],
     ) -> None:
         self.context, self.limits, self.encodings = context, limits.replicated, limits.encodings
-        self._earlier_clients = earlier_clients
+        self._earlier_clients, self._watches, self._on_rows_read = earlier_clients, watches, on_rows_read
         self.cache = RowCache()
         self._no_keys = RegisterContext(self.encodings, self.limits)
         self.large_value_sizes: OrderedDict[bytes, int] = OrderedDict()
@@ -117,7 +121,15 @@ class BackendExecutor:
         draft = Draft(
             snapshot,
             Surroundings(
-                abilities, self.limits, self.encodings, cluster_format, now_ms, seed, self._earlier_clients
+                abilities,
+                self.limits,
+                self.encodings,
+                cluster_format,
+                now_ms,
+                seed,
+                self._earlier_clients,
+                # A disposable process checks only the versions that it has read itself.
+                self.context.is_disposable or cluster_format >= WITH_CONTENT_VERSIONS,
             ),
         )
         draft.nodes.on_progress = self.context.timeout_extension.on_progress
@@ -143,6 +155,8 @@ class BackendExecutor:
 
     def on_read(self, snapshot: Snapshot) -> None:
         self.cache.on_read(snapshot.rows.values())
+        self._watches.on_read(snapshot.rows, snapshot.watch_count)
+        self._on_rows_read(snapshot.rows.values())
 
     def on_committed(self, commit: Commit, version: int) -> None:
         if self.context.format >= WITH_ROW_CACHE:  # Earlier releases write versions that can repeat.
@@ -153,6 +167,7 @@ class BackendExecutor:
 
     def plan(self, commands: Sequence[Command], abilities: Abilities, may_skip_reads: bool) -> Snapshot:
         snapshot, keys = Snapshot(), dict[bytes, None]()
+        snapshot.watch_count = self._watches.count
         named_rows: dict[bytes, frozenset[int] | None] = {}
         for command in commands:
             args = command.payload[1][0]

@@ -14,6 +14,7 @@ from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES, WIT
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
@@ -26,7 +27,9 @@ from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
 from comity.node.groups.external.health import HealthCheck
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
+from comity.node.groups.external.restore_check import RestoreCheck
 from comity.node.groups.external.scan import ExternalScan
+from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.groups.peers import Peers
@@ -90,7 +93,11 @@ class ExternalGroup(KeyedReplica):
         self.reports = ChangeReports(context, router, number)
         self.doubts = DoubtfulWrites(context, core, self.reports)
         earlier_clients = EarlierClients(router, self.keyspace_name)
-        self.executor = BackendExecutor(context, limits, earlier_clients, self.reports.expect_expiry)
+        self.watches = WatchedKeys(number)
+        self.restores = RestoreCheck(self, core, self.watches, self._has_caches, self._on_undone)
+        self.executor = BackendExecutor(
+            context, limits, earlier_clients, self.reports.expect_expiry, self.watches, self.restores.on_read
+        )
         self.claim = Claim.parse(space)
         self.describer = Describer(context, core.options.url, self.claim, cluster)
         receipts = Receipts(core.context.node, lambda: context.format >= WITH_PROCESS_RECEIPTS)
@@ -137,6 +144,26 @@ class ExternalGroup(KeyedReplica):
             self.describer.follow(catalogue, spec)
         elif self.describer.is_live:  # Other rows may have been attached in place of these.
             self.context.changes.invalidate_all()
+
+    # -- restores
+
+    def on_watched(self, connection: Connection, keys: list[bytes]) -> None:
+        self.watches.add(connection, keys)
+        self.restores.on_keys_used()
+
+    def _has_caches(self) -> bool:
+        return self.reports.are_wanted or self.watcher.reliable
+
+    def _on_undone(self, keys: list[bytes] | None) -> None:
+        """Invalidate keys that the backend may have put back, or all keys if `keys` is None."""
+        if keys is None:
+            self.executor.cache.clear()
+            self.reports.report_all()
+            if self.watcher.reliable:
+                self.context.changes.invalidate_all()
+        else:
+            self.reports.report(keys)
+            self.watcher.on_local_writes(keys)
 
     # -- commands
 
@@ -230,6 +257,7 @@ class ExternalGroup(KeyedReplica):
             self.core.written_rows, places = [], [row.place for row in rows]
             self.awaited.on_local_writes(rows)
             self.reports.on_local_writes(rows)
+            self.restores.on_local_writes(rows)
             if self.core.doubtful_rows:
                 self.doubts.add(self.core.doubtful_rows)
                 self.core.doubtful_rows = []
@@ -304,6 +332,7 @@ class ExternalGroup(KeyedReplica):
         self.awaited.tick()
         self.reports.tick()
         self.doubts.tick()
+        self.restores.tick()
         self.health_check.tick()
 
     def on_timer(self, now_ns: int) -> None:
@@ -324,8 +353,8 @@ class ExternalGroup(KeyedReplica):
         super().on_timer(now_ns)
 
     def deadline_ns(self) -> int:
-        sweeps_ns = [each.deadline_ns for each in self.sweepers]
+        tasks_ns = [self.restores.deadline_ns, *[each.deadline_ns for each in self.sweepers]]
         due_ns = min(
-            self.health_check.deadline_ns, self.reports.deadline_ns, self.doubts.deadline_ns, *sweeps_ns
+            self.health_check.deadline_ns, self.reports.deadline_ns, self.doubts.deadline_ns, *tasks_ns
         )
         return min(super().deadline_ns(), due_ns, self.watcher.deadline_ns, self.awaited.deadline_ns)

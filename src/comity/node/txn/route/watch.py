@@ -113,7 +113,7 @@ class WatchCommands(Stage):
         def fail(error: bytes) -> None:
             connection.multi.watches, connection.multi.size_bytes = earlier
             if not (error in MISROUTED or error.startswith(TRANSIENT_PREFIXES)):
-                connection.multi.unconfirmed_watch = unconfirmed
+                connection.multi.withdraw_watch(unconfirmed)
             self.retries.fail(txn, error)
 
         def read_part(start: int, errors: list[bytes]) -> None:
@@ -148,6 +148,7 @@ class WatchCommands(Stage):
 
 def _add(connection: Connection, group: GroupHandle, keys: list[bytes], replies: list[bytes]) -> None:
     connection.multi.add_watches(group.number, keys, decode_versions_reply(replies[0]))
+    group.on_watched(connection, keys)
 
 
 def _on_reply(connection: Connection, group: GroupHandle, keys: list[bytes], reply: bytes) -> bytes:
