@@ -15,7 +15,7 @@ The other modules, by subject:
     Event loop        host_loop, threads, time_slices, watchdog
     Settings          config, config_file, keyspace_config
     Starting          first_start, joining, expectations, bootstrap_wait, replacement, errors
-    Redis port        listener, clients, backlogs, lingering_close
+    Redis port        listener, clients, backlogs, lingering_close, lost_connections
     Keys and TLS      tls, tls_transport, certificates, pki_dir, encryption, charters
     Memory            memory, memory_budget, memory_task
     Backends          engine_calls, disposable, backend_config, backend_url

@@ -16,6 +16,8 @@ large reads wait, see `comity.node.clients.output_room`.
 
 A connection that the node closes may still be sending its pipeline. Its input is read and discarded until
 its last replies are sent.
+
+What was read ahead still runs after the client has ended its input, or has reset its connection.
 """
 
 from __future__ import annotations
@@ -27,8 +29,7 @@ from dataclasses import dataclass
 
 from comity.node.runtime.request_memory import Use
 from comity.server.host_loop import HostLoop
-from comity.server.lingering_close import close_after_input
-from comity.system.calls import unacknowledged_bytes
+from comity.server.lingering_close import close_after_input, unread_bytes
 from comity.units import SECOND_NS
 
 PIECE_BYTES = 256 << 10
@@ -83,7 +84,7 @@ class Backlog:
         self.buffered_bytes = 0
         """What the transport had when it asked for a pause. It frees no part of a write before the rest."""
         self._written_bytes = 0
-        self._taken_bytes = -self._unread_bytes()
+        self._taken_bytes = -unread_bytes(self.transport)
         """A count that grows as the client reads. Only its changes matter."""
         self._progress_s = now_s
 
@@ -133,25 +134,23 @@ class Backlog:
         self._replies.clear()
         self.request_bytes = self._queued_bytes = 0
 
+    def replace_transport(self, transport: asyncio.Transport) -> None:
+        """Drop the unsent replies, and send further ones to `transport`."""
+        self.transport, self.is_buffer_full = transport, False
+        self._replies.clear()
+        self._queued_bytes = self.buffered_bytes = 0
+
     def restart_clock(self, now_s: float) -> None:
         """Count `stalled_s` from now."""
         self._progress_s = now_s
 
     def stalled_s(self, now_s: float) -> float:
         """Return the seconds since the client was last seen to read anything."""
-        taken = self._written_bytes - self._unread_bytes()
+        taken = self._written_bytes - unread_bytes(self.transport)
         if taken > self._taken_bytes:
             self._progress_s = now_s
         self._taken_bytes = taken
         return now_s - self._progress_s
-
-    def _unread_bytes(self) -> int:
-        """Return the size of the replies in the transport and in the kernel. The transport alone would hide a
-        slow reader, because the kernel takes more only after it has sent up to a megabyte or two.
-        """
-        connection = self.transport.get_extra_info("socket")
-        in_kernel = 0 if connection is None else unacknowledged_bytes(connection)
-        return self.transport.get_write_buffer_size() + in_kernel
 
 
 class Backlogs:
@@ -167,6 +166,8 @@ class Backlogs:
         self.driver = driver
         self.bounds = driver.host.config.bounds
         self.by_number: dict[int, Backlog] = {}
+        self.cut_short: set[int] = set()
+        """The closing connections whose requests were dropped, so that none of their later ones may run."""
         self._deliver = deliver
         self._on_change = on_change
         self._request_bytes = 0
@@ -212,6 +213,7 @@ class Backlogs:
     def flush(self, number: int) -> None:
         """Pass all replies to the transport of a connection that is about to close, and drop its requests."""
         if (backlog := self.by_number.get(number)) is not None:
+            self.cut_short.add(number)
             backlog.send(everything=True)
             self._request_bytes -= backlog.request_bytes
             backlog.discard()
@@ -280,6 +282,19 @@ class Backlogs:
         backlog.has_ended = True
         backlog.restart_clock(self.driver.loop.time())
         self._report_end(backlog)
+
+    def on_reset(self, number: int, transport: asyncio.Transport, rest: bytes) -> None:
+        """Pass on the requests of a connection that is lost, followed by `rest` if there is room for it. Its
+        replies go to `transport` from now on.
+        """
+        backlog = self.open(number, transport)
+        backlog.replace_transport(transport)
+        if rest and self._request_bytes < self._input_bytes:
+            self._request_bytes += len(rest)
+            for start in range(0, len(rest), PIECE_BYTES):
+                backlog.add_requests(rest[start : start + PIECE_BYTES])
+        self.on_end_of_input(backlog)
+        self._update(backlog)
 
     def _report_end(self, backlog: Backlog) -> None:
         if backlog.has_ended and not backlog.requests:
@@ -447,6 +462,7 @@ class Backlogs:
             waiting_bytes=backlog.reply_bytes,
             request_bytes=backlog.request_bytes,
         )
+        self.cut_short.add(backlog.number)
         backlog.transport.abort()
         self.remove(backlog.number)
 

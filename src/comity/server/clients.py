@@ -22,6 +22,7 @@ from comity.parsing.addresses import join_address
 from comity.server.backlogs import PIECE_BYTES, Backlogs, Closing
 from comity.server.host_loop import HostLoop
 from comity.server.listener import Listener, bind
+from comity.server.lost_connections import DiscardingTransport, remaining_input
 from comity.server.tls import Tls
 from comity.server.tls_transport import CONNECTION_BYTES
 from comity.system.calls import tune_connection
@@ -79,7 +80,10 @@ class Client(asyncio.Protocol):
         return self.port.on_end_of_input(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.port.on_disconnect(self)
+        if isinstance(exc, ConnectionError):
+            self.port.on_reset(self)
+        else:
+            self.port.on_disconnect(self)
 
     def pause_writing(self) -> None:
         self.port.on_buffer_full(self)
@@ -268,6 +272,7 @@ class ClientPort:
         self._deliver_collected(client.number)
         known = self.clients.pop(client.number, None) is not None
         self.backlogs.remove(client.number)
+        self.backlogs.cut_short.discard(client.number)
         self._writers.pop(client.number, None)
         if known:
             self.driver.enter(self.driver.host.client_input.on_disconnect, client.number)
@@ -308,19 +313,36 @@ class ClientPort:
 
     def on_end_of_input(self, client: Client) -> bool:
         """Handle a client that has closed its direction of the connection. Return True if the other direction
-        must stay open for replies. TLS does not allow that, so it gets only the replies that are ready.
+        must stay open for replies.
         """
         assert client.transport is not None
         number, driver = client.number, self.driver
         self._deliver_collected(number)
         has_backlog = number in self.backlogs.by_number
-        if not client.uses_tls and driver.enter(driver.host.client_input.on_half_close, number, has_backlog):
+        if driver.enter(driver.host.client_input.on_half_close, number, has_backlog):
             self.backlogs.on_end_of_input(self.backlogs.open(number, client.transport))
             return True
         if driver.host.clients.has_work:
             driver.flush()
         self.backlogs.flush(number)
         return False
+
+    def on_reset(self, client: Client) -> None:
+        """Handle a connection that the client has reset. It stays registered until its commands have run."""
+        assert client.transport is not None
+        number, driver = client.number, self.driver
+        self._deliver_collected(number)
+        rest, backlog = remaining_input(client.transport), self.backlogs.by_number.get(number)
+        has_requests = bool(rest or (backlog is not None and backlog.requests))
+        has_ended = client.is_closing or number in self.backlogs.cut_short
+        if has_ended or not driver.enter(driver.host.client_input.on_reset, number, has_requests):
+            self.on_disconnect(client)
+            return
+        client.transport = DiscardingTransport(
+            client.transport, self.bounds.connection_output_bytes, partial(self.on_disconnect, client)
+        )
+        self.backlogs.on_reset(number, client.transport, rest)
+        self._choose_paths(number)
 
     def _deliver_collected(self, number: int) -> None:
         """Pass on the input that was collected from a client that will send no more."""

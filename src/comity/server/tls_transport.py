@@ -8,10 +8,13 @@ plain transport, whose write buffer has all unsent bytes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum, auto
 from typing import Any, cast
+
+from comity.server.lingering_close import StallTimer
 
 RECORD_BYTES = 16 << 10
 """The most plaintext in a TLS record."""
@@ -20,7 +23,7 @@ BUFFER_BYTES = RECORD_BYTES + 128
 CONNECTION_BYTES = 80 << 10
 """The approximate memory of an idle TLS client whose buffers have been full."""
 CLOSE_TIMEOUT_S = 30.0
-"""A closing connection is aborted if the other end has not closed it after this time."""
+"""A closing connection is aborted once the other end has read nothing for this long."""
 
 Buffer = bytes | bytearray | memoryview
 
@@ -41,8 +44,8 @@ class _Unconnected(asyncio.Transport):
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The transport of `protocol`, and the protocol of a plain transport. Call `open` to connect them.
 
-    It acts as the client if `server_hostname` is given, and otherwise as the server. One direction cannot be
-    closed alone, so the result of `protocol.eof_received` is ignored.
+    It acts as the client if `server_hostname` is given, and otherwise as the server. The input ends with
+    TLS's closing alert or with TCP's FIN. The output then stays open if `protocol.eof_received` returns True.
     """
 
     def __init__(
@@ -56,9 +59,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._stage = _Stage.HANDSHAKE
         self._is_announced = False
         """Whether `protocol.connection_made` has been called."""
+        self._has_input_ended = False
         self._handshake_ended = asyncio.Event()
         self._error: Exception | None = None
-        self._close_timer: asyncio.TimerHandle | None = None
+        self._close_timer: StallTimer | None = None
 
     async def open(self, connect: Callable[[Callable[[], asyncio.Protocol]], Awaitable[object]]) -> None:
         """Call `connect` with a protocol factory, and wait for the handshake, without a time limit.
@@ -85,7 +89,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self.data_received(b"")  # A client speaks first.
 
     def data_received(self, data: bytes) -> None:
-        if self._stage is _Stage.CLOSED:
+        if self._stage is _Stage.CLOSED or self._has_input_ended:
             return
         try:
             plaintext, has_ended = self._decrypt(data)
@@ -127,12 +131,20 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             if not (rest or incoming.pending):
                 return b"".join(pieces), False
 
-    def eof_received(self) -> None:
-        if self._stage is _Stage.OPEN:
-            self._protocol.eof_received()
-        self.close()
-        self._stage = _Stage.CLOSED
-        self._plain.close()
+    def decrypt_rest(self, data: bytes) -> bytes:
+        """Return the plaintext of input that the plain transport had not read when it lost its connection."""
+        try:
+            return b"" if self._has_input_ended else self._decrypt(data)[0]
+        except ssl.SSLError:
+            return b""
+
+    def eof_received(self) -> bool:
+        is_repeated, self._has_input_ended = self._has_input_ended, True
+        if self._stage is not _Stage.OPEN:
+            self._plain.close()
+        elif not (is_repeated or self._protocol.eof_received()):
+            self.close()
+        return True  # The plain transport is closed from here.
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stage = _Stage.CLOSED
@@ -189,15 +201,18 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._stage is not _Stage.OPEN or self._plain.is_closing():
             return
         self._stage = _Stage.CLOSING
-        self._close_timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.abort)
         try:
             self._tls.unwrap()
         except ssl.SSLWantReadError:
-            self._plain.resume_reading()
+            if not self._has_input_ended:
+                self._plain.resume_reading()
         except ssl.SSLError as error:
             self._fail(error)
             return
         self._plain.write(self._outgoing.read())
+        self._close_timer = StallTimer(self._plain, CLOSE_TIMEOUT_S, self.abort)
+        if self._has_input_ended:
+            self._plain.close()
 
     def abort(self) -> None:
         """Close at once, and drop the unsent data."""
@@ -205,8 +220,20 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._plain.abort()
 
     def _fail(self, error: ssl.SSLError) -> None:
+        """End the connection. A failed handshake first sends the alert that says why."""
         self._error = error.with_traceback(None)
-        self.abort()
+        if self._is_announced or not self._outgoing.pending:
+            self.abort()
+            return
+        self._stage = _Stage.CLOSED
+        self._plain.write(self._outgoing.read())
+        if self._tls.server_side:
+            # A client of TLS 1.3 is sending already, so a close would reset it. The caller of `open` limits
+            # the wait for its end.
+            with contextlib.suppress(OSError):
+                self._plain.write_eof()
+        else:
+            self._plain.close()
 
     def is_closing(self) -> bool:
         return self._stage is not _Stage.OPEN or self._plain.is_closing()

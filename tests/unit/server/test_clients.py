@@ -279,6 +279,23 @@ def test_killed_client_that_reads_nothing_is_closed_but_one_that_quits_is_not(
     assert transport.is_closing() == is_dropped
 
 
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_reset_client_is_kept_for_its_requests_unless_some_were_dropped(monkeypatch, is_dropped):
+    port = Port(monkeypatch)
+    client, _ = port.client()
+    driver = port.port.driver
+    driver.enter = driver.deliver
+    driver.host.client_input.on_reset, driver.host.client_input.on_disconnect = Mock(), Mock()
+    monkeypatch.setattr(clients, "remaining_input", lambda _: b"second")
+    port.answer(client, 65 * MEGABYTE)
+    client.data_received(b"first ")
+    port.advance(11 if is_dropped else 0)
+    client.connection_lost(ConnectionResetError())
+    kept = [b"".join(each.requests) for each in port.port.backlogs.by_number.values()]
+    assert kept == ([] if is_dropped else [b"first second"])
+    assert driver.host.client_input.on_disconnect.called == is_dropped
+
+
 class Input:
     """A Redis port with a few clients, whose node records its input and may ask for a pause."""
 

@@ -11,14 +11,14 @@ import random
 import socket
 import ssl
 import weakref
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
 import uvloop
 from tests.support.waiting import async_until
 
-from comity.server import pki_dir, tls_transport
+from comity.server import lingering_close, pki_dir, tls_transport
 from comity.server.tls import Tls
 from comity.server.tls_transport import BUFFER_BYTES, RECORD_BYTES, TlsTransport
 
@@ -210,6 +210,63 @@ def test_close_does_not_wait_forever(run, tls, monkeypatch):
     run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_closing_connection_outlasts_its_timeout_while_the_other_end_reads(run, tls, has_tls, monkeypatch):
+    monkeypatch.setattr(tls_transport, "CLOSE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(lingering_close, "LINGER_S", 0.5)
+
+    async def main():
+        loop, protocol, received = asyncio.get_running_loop(), Recorder(), b""
+        async with AsyncExitStack() as stack:
+            if has_tls:
+                protocol, remote = await stack.enter_async_context(connected(tls))
+            else:
+                near, remote = socket.socketpair()
+                stack.enter_context(remote).settimeout(10)
+                await loop.create_connection(lambda: protocol, sock=near)
+            protocol.eof_received = lambda: None
+            protocol.transport.write(LARGE)
+            lingering_close.close_after_input(protocol.transport)
+            with remote.makefile("rb") as file:
+                while len(received) < len(LARGE):
+                    assert not protocol.events.count("lost")
+                    remote.sendall(b"more")
+                    received += await asyncio.to_thread(file.read, len(LARGE) // 12)
+                    await asyncio.sleep(0.1)
+            assert received == LARGE
+            await protocol.lost()
+            assert protocol.data in (b"", b"more" * 12)
+
+    run(main())
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_client_whose_certificate_is_refused_gets_the_alert(run, tls, tmp_path, version):
+    pki_dir.create_pki_directory(tmp_path / "other", "comity", {1: ["127.0.0.1"]})
+    context = Tls(str(tmp_path / "other/node-1"), optional=False, log_event=Mock()).outgoing_context
+    context.verify_mode, context.maximum_version = ssl.CERT_NONE, version
+
+    def ask(end):
+        with context.wrap_socket(end) as remote:
+            remote.sendall(LARGE)
+            remote.recv(1)
+
+    async def main():
+        (near, far), protocol = socket.socketpair(), Mock()
+        far.settimeout(10)
+        own, other = await asyncio.gather(
+            open_on(near, TlsTransport(protocol, tls.peer_port_context)),
+            asyncio.to_thread(ask, far),
+            return_exceptions=True,
+        )
+        assert isinstance(own, ssl.SSLCertVerificationError)
+        assert "_ALERT_" in str(other)
+        assert not protocol.mock_calls
+
+    run(main())
+
+
 def test_half_closed_connection_gets_the_last_replies(run, tls):
     async def main():
         async with connected(tls) as (protocol, remote):
@@ -225,7 +282,7 @@ def test_half_closed_connection_gets_the_last_replies(run, tls):
 def test_closing_alert_is_answered(run, tls):
     async def main():
         async with connected(tls) as (protocol, remote):
-            protocol.eof_received = Mock()
+            protocol.eof_received = Mock(return_value=None)
             await asyncio.to_thread(remote.unwrap)
             await protocol.lost()
             assert (protocol.eof_received.call_count, protocol.error) == (1, None)
@@ -285,7 +342,8 @@ def test_server_of_another_authority_is_rejected(run, tls, tmp_path):
             open_on(far, TlsTransport(protocol, other.peer_port_context)),
             return_exceptions=True,
         )
-        assert list(map(type, errors)) == [ssl.SSLCertVerificationError, ConnectionResetError]
+        assert list(map(type, errors)) == [ssl.SSLCertVerificationError, ssl.SSLError]
+        assert "ALERT" in errors[1].reason
         assert not protocol.mock_calls
 
     run(main())

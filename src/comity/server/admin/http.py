@@ -15,6 +15,7 @@ from typing import Any, cast
 import h11
 import msgspec
 
+from comity.server.lingering_close import LINGER_S, StallTimer
 from comity.server.listener import Listener, PendingConnections
 from comity.server.tls import Tls
 
@@ -28,10 +29,6 @@ REQUEST_TIMEOUT_S = 5.0
 """The time limit for receiving a request."""
 CONNECTION_TIMEOUT_S = 30.0
 """The time limit for receiving a request and responding to it."""
-LINGER_S = 5.0
-"""How long further input is drained after the response. Closing with unread input would discard the
-response.
-"""
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,18 +83,13 @@ class Exchange(asyncio.Protocol):
         self._response_task: asyncio.Task[None] | None = None
         self._answered = False
         self._abort_timer: asyncio.TimerHandle | None = None
+        self._linger_timer: StallTimer | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.server.exchanges.add(self)
         self.server.pending_connections.add(self.transport)
-        self._abort_in(CONNECTION_TIMEOUT_S)
-
-    def _abort_in(self, delay_s: float) -> None:
-        assert self.transport is not None
-        if self._abort_timer is not None:
-            self._abort_timer.cancel()
-        self._abort_timer = asyncio.get_running_loop().call_later(delay_s, self.transport.abort)
+        self._abort_timer = asyncio.get_running_loop().call_later(CONNECTION_TIMEOUT_S, self.transport.abort)
 
     def data_received(self, data: bytes) -> None:
         """Parse request data. Input after a complete request is ignored."""
@@ -176,8 +168,8 @@ class Exchange(asyncio.Protocol):
         self._write(h11.EndOfMessage())
         if self.transport.can_write_eof():
             self.transport.write_eof()
-            self._abort_in(LINGER_S)
-        else:  # TLS does not support half-closing.
+            self._linger_timer = StallTimer(self.transport, LINGER_S, self.transport.abort)
+        else:  # A TLS transport lingers by itself.
             self.transport.close()
 
     def _write(self, event: Any) -> None:
@@ -187,15 +179,16 @@ class Exchange(asyncio.Protocol):
             self.transport.write(data)
 
     def eof_received(self) -> bool:
-        """Keep a half-closed connection open until the response has been sent."""
-        return not self._answered
+        """Keep a half-closed connection open until its request has been answered."""
+        return self._response_task is not None and not self._answered
 
     def connection_lost(self, exc: Exception | None) -> None:
         assert self.transport is not None
         self.server.exchanges.discard(self)
         self.server.pending_connections.remove(self.transport)
-        if self._abort_timer is not None:
-            self._abort_timer.cancel()
+        for timer in (self._abort_timer, self._linger_timer):
+            if timer is not None:
+                timer.cancel()
 
 
 class HttpServer:

@@ -125,6 +125,7 @@ def test_held_command_is_authorized_when_it_runs_and_dropped_if_its_client_has_l
     departed.send("SET b 1")
     admin("ACL SETUSER app -set", within_ms=12_000)
     cluster.run(2000)
+    assert not cluster.hosts[node].client_input.on_reset(departed.connection, True)
     assert not cluster.hosts[node].client_input.on_half_close(departed.connection, False)
     cluster.hosts[node].client_input.on_disconnect(departed.connection)
     cluster.cut.clear()
