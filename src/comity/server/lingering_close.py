@@ -33,7 +33,7 @@ class StallTimer:
         self._transport = transport
         self._interval_s = timeout_s / CHECKS
         self._action = action
-        self._wait(unread_bytes(transport), CHECKS)
+        self._wait(0, CHECKS + 1)  # The first check only measures. Most connections have closed by then.
 
     def _wait(self, unread: int, checks_left: int) -> None:
         loop = asyncio.get_running_loop()

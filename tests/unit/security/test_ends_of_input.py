@@ -35,9 +35,9 @@ def node(request, tmp_path_factory):
 class Sender:
     """A client that decides where its records and its segments end. It uses TLS if it has a version."""
 
-    def __init__(self, node, version=None):
-        self.port, self.tls = node.node.driver.clients, None
-        self.socket = socket.create_connection(self.port.sockets[0].getsockname(), 10)
+    def __init__(self, node, version=None, port=None):
+        self.tls, port = None, port or node.node.driver.clients.sockets[0].getsockname()[1]
+        self.socket = socket.create_connection(("127.0.0.1", port), 10)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.login = encode(("AUTH", "admin", node.password))
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -161,3 +161,12 @@ def test_reset_client_is_dropped_once_its_unread_replies_exceed_the_output_limit
     until("the first command has run", lambda: ask(node, ("EXISTS", "count")) == b":1\r\n")
     wait_for_no_clients(node)
     assert 60 < int(ask(node, ("INCRBY", "count", 0))[1:]) < 1000
+
+
+@pytest.mark.parametrize("version", [None, *VERSIONS])
+@pytest.mark.parametrize("ending", READING_ENDINGS)
+def test_admin_port_answers_a_client_that_has_ended_its_input(node, version, ending):
+    sender = Sender(node, version, node.node.admin_port)
+    sender.login = b""
+    sender.send(b"GET /readyz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n", ending, random.Random(0))
+    assert sender.replies().startswith(b"HTTP/1.1 200")
