@@ -86,6 +86,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `may_offer_ballots`: returns whether the cluster format has the messages of Paxos catch-up.
     - `may_be_old_copy`: whether the node has restarted on a disk that could have been rolled back.
     - `has_current_views`: returns whether the node has caught up with the metadata group since its start.
+    - `may_record_terms`: returns whether the cluster format lets Raft store where its terms begin.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -109,6 +110,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     may_offer_ballots: Callable[[], bool] = _allowed
     may_be_old_copy: bool = False
     has_current_views: Callable[[], bool] = _allowed
+    may_record_terms: Callable[[], bool] = bool
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

@@ -41,7 +41,7 @@ _REFUSALS = frozenset(
 """The errors of a command that had no effect. Other TRYAGAIN errors are about limits, and are sent."""
 _ENDINGS = frozenset(
     {errors.INDETERMINATE, errors.PARTLY_EXECUTED, errors.REPLY_NOT_STORED, errors.REPLY_LOST}
-    | {errors.DISK_STALLED, errors.NOT_A_MEMBER, errors.REPLICA_DAMAGED}
+    | {errors.DISK_STALLED, errors.NOT_A_MEMBER, errors.REPLICA_DAMAGED, errors.OLD_COPY}
 )
 """The errors after which a retry is unsafe, or another node would serve the client better."""
 

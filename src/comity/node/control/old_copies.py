@@ -9,6 +9,9 @@ many copies that the rest of a group is no majority accepts them, and reports th
 voter is not known to be a copy, so its absence never has that effect. The other nodes follow that decision.
 Until the groups have leaders, the copies replicate only with the node that made it: two of them must not
 elect one of themselves, which would reuse a term or contradict what the newest has committed.
+
+If the newest returns only after the copies have served, there are two histories. Its refusals are then void.
+It gets no vote (`protocols.raft.committed_terms`), and stops when their leader contradicts it.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from comity.node.runtime.messages.progress import (
 )
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, NodeId
-from comity.replica.logged import next_aligned_ns
+from comity.replica.logged import LoggedCore, next_aligned_ns
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 EVIDENCE_NS = 5 * SECOND_NS
@@ -193,12 +196,23 @@ class OldCopies:
         copies = [each for each in sorted(self._known) if self._known[each] >= since_ns]
         # A node that this process has never counted may be a late part of the same restore.
         earlier = [] if node in self._peers.last_handshake_ns else self._just_accepted()
-        if self._leaves_no_majority(copies + earlier):
+        if self._knows_two_histories():
+            for each in copies:
+                self._accept(each)
+        elif self._leaves_no_majority(copies + earlier):
             for each in copies:
                 if each in self._refused:  # Only then is this node known to be the newer one.
                     self._electing_until_ns[each] = now_ns + ELECTION_WAIT_NS
                     self._send_await_leaders(each)
                 self._accept(each)
+
+    def _knows_two_histories(self) -> bool:
+        """Return whether the copies have gone on without a node, whose records then mean nothing."""
+        since_ns = self._context.now_ns - EVIDENCE_NS
+        cores = (group.core for group in self._peers.router.log_replicas())
+        return self._peers.contradicted_ns != NEVER or any(
+            isinstance(core, LoggedCore) and core.other_history_ns > since_ns for core in cores
+        )
 
     def _just_accepted(self) -> list[int]:
         return [node for node, at_ns in self._decided_ns.items() if self._context.now_ns - at_ns < FOLLOW_NS]

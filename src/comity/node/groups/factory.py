@@ -9,7 +9,12 @@ from zlib import crc32
 
 import msgspec
 
-from comity.formats.versions import WITH_PAXOS_CATCH_UP, WITH_RELAYED_EVENTS, WITH_STAGED_RESYNC
+from comity.formats.versions import (
+    WITH_COMMITTED_TERMS,
+    WITH_PAXOS_CATCH_UP,
+    WITH_RELAYED_EVENTS,
+    WITH_STAGED_RESYNC,
+)
 from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
 from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
@@ -393,6 +398,7 @@ class ReplicaFactory:
             may_stage_resync=lambda: context.format >= WITH_STAGED_RESYNC,
             may_offer_ballots=lambda: context.format >= WITH_PAXOS_CATCH_UP,
             may_be_old_copy=context.incarnation != context.start_count,
+            may_record_terms=lambda: context.format >= WITH_COMMITTED_TERMS,
             has_current_views=lambda: self.router.ready,
             silent=None if name == DEFAULT else self.peers.silent,
         )

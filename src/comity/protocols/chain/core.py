@@ -277,6 +277,8 @@ class ChainCore(LoggedCore):
             reply = AppendReply(self.chain.epoch, self.commits.own_match(), log.commit, previous, *hint)
             self.disk.send(sender, reply)
         else:
+            if previous < log.base:
+                log.check_compacted(message)
             log.take_over(previous, message.entries)
             log.matched = max(log.matched, previous + len(message.entries))
             self.followers.has_pending_sends = True
@@ -390,6 +392,7 @@ class ChainCore(LoggedCore):
         elif reason := flaw_of_snapshot(message):
             self.drop(sender, message, reason)
         elif message.index <= self.log.commit:
+            self.log.check_entry(message.index, message.last_term)
             self.commits.acknowledgement_due = self.followers.has_pending_sends = True
         else:
             self.incoming.stage(now_ns, sender, message)

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from comity.protocols.raft.conf_change import CHANGE_IN_PROGRESS, LEADER_IS_NEW
 from comity.protocols.raft.configurations import Change, Configurations, describe
 from comity.protocols.raft.elections import CANDIDATE, LEADER, Elections
@@ -84,10 +86,17 @@ class RaftCore(LoggedCore):
         self.configurations = Configurations(context.members, recovered, log)
         self.incoming = IncomingSnapshot(disk, SnapshotReply)
         self.elections = Elections(context, options, durable, log, self.configurations, self.incoming)
+        self.committed_terms = self.elections.committed_terms
         self.soft_state = self.elections.soft_state()
         """The role, leader and term as of the last `sync_role`."""
         self.followers = Replicator(
-            context.node, log, options, Append, InstallSnapshot, options.election_max_ns, context.in_transit
+            context.node,
+            log,
+            options,
+            Append,
+            self.chunk_message,
+            options.election_max_ns,
+            context.in_transit,
         )
         self.followers.members = encode_members(context.members)
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
@@ -155,6 +164,8 @@ class RaftCore(LoggedCore):
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
+        if self.committed_terms.latest != self.elections.term:
+            self.committed_terms.record()
         if self.elections.role is LEADER:
             if self.followers.has_pending_sends:
                 self.as_leader.end_turn(now_ns)
@@ -348,6 +359,10 @@ class RaftCore(LoggedCore):
 
     # -- snapshots (7)
 
+    def chunk_message(self, *fields: Any) -> InstallSnapshot:
+        """Return the message for a chunk, given the fields that all protocols share."""
+        return replace(InstallSnapshot(*fields), starts=self.committed_terms.of_whole_log())
+
     def snapshot_staged(self, now_ns: int) -> None:
         """Record that the node has stored a received snapshot chunk, and resume the transfer if it was
         paused.
@@ -358,8 +373,9 @@ class RaftCore(LoggedCore):
         self.as_follower.on_snapshot_installed(index)
 
     def checkpoint(self) -> Sequence[Record]:
-        """Return the records that start a new WAL segment: the hard state and the compaction point."""
-        return [hard_state_record(self.elections.term, self.elections.vote), *self.log.checkpoint()]
+        """Return the records that start a new WAL segment: hard state, compaction point and terms."""
+        hard_state = hard_state_record(self.elections.term, self.elections.vote)
+        return [hard_state, *self.log.checkpoint(), *self.committed_terms.checkpoint()]
 
     # -- membership changes (6; thesis 4) and leadership transfer (thesis 3.10)
 
@@ -393,6 +409,10 @@ class RaftCore(LoggedCore):
         return self.elections.role is LEADER and not self.as_leader.change_in_progress()
 
     # -- introspection
+
+    @property
+    def other_history_ns(self) -> int:
+        return self.elections.other_history_ns
 
     @property
     def transferring(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+from comity.protocols.raft.committed_terms import CommittedTerms
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.messages import (
     RESPONSES,
@@ -92,6 +93,7 @@ class Elections:
         self.log, self.disk, self.history = log, log.disk, log.disk.history
         self.configurations = configurations
         self.incoming = incoming
+        self.committed_terms = CommittedTerms(log, durable.starts, context.may_record_terms)
         self.role = FOLLOWER
         self.term = durable.term
         self.vote: NodeId = durable.vote
@@ -132,6 +134,8 @@ class Elections:
         """
         self.votes: dict[NodeId, bool] = {}
         """The answers in the current pre-vote or election, by voter: True if granted."""
+        self.other_history_ns = LONG_AGO_NS
+        """When a candidate last had an up-to-date log that lacked entries which are committed here."""
         self.no_votes_until_ns = LONG_AGO_NS
         """The time until which votes are refused after a restart, because a read lease may still be valid."""
 
@@ -278,7 +282,8 @@ class Elections:
         self.become(now_ns, PRE_CANDIDATE)
         self.votes = {self.node: True}
         self.set_campaign_timer(now_ns)
-        request = RequestPreVote(self.term + 1, self.log.last, self.log.last_term)
+        starts = self.committed_terms.of_whole_log()
+        request = RequestPreVote(self.term + 1, self.log.last, self.log.last_term, starts)
         self.disk.effects.send += [Send(voter, request) for voter in self.other_voters()]
         self.tally(now_ns)
 
@@ -294,7 +299,8 @@ class Elections:
             self.set_timer(now_ns)
         else:
             self.set_campaign_timer(now_ns)
-        request = RequestVote(self.term, self.log.last, self.log.last_term, transfer)
+        starts = self.committed_terms.of_whole_log()
+        request = RequestVote(self.term, self.log.last, self.log.last_term, transfer, starts)
         for voter in self.other_voters():
             self.disk.send_durable(voter, request)
 
@@ -400,11 +406,20 @@ class Elections:
         """Return True if a log that ends at (index, term) is at least as up to date as ours (5.4.1)."""
         return (term, index) >= (self.log.last_term, self.log.last)
 
+    def check_candidate(self, now_ns: int, request: RequestVote | RequestPreVote) -> bool:
+        """Return True if a candidate's log is up to date and of our history. Note one of another history."""
+        if not self.is_up_to_date(request.last_index, request.last_term):
+            return False
+        if self.committed_terms.are_missing_from(request.starts):
+            self.other_history_ns = now_ns
+            return False
+        return True
+
     def on_request_pre_vote(self, now_ns: int, sender: NodeId, message: RequestPreVote) -> None:
         """Tell `sender` whether it would get our vote. Changes neither term nor vote (thesis 9.6)."""
         granted = (
-            message.term > self.term
-            and self.is_up_to_date(message.last_index, message.last_term)
+            self.check_candidate(now_ns, message)
+            and message.term > self.term
             and not self.refuses_votes(now_ns, sender)
             and not self.wins_tie_break(sender, message)
         )
@@ -443,7 +458,7 @@ class Elections:
         if barred:
             # Do not adopt the higher term, which would depose a live leader (thesis 4.2.3).
             return
-        up_to_date = self.is_up_to_date(message.last_index, message.last_term)
+        up_to_date = self.check_candidate(now_ns, message)
         if message.term > self.term:
             led = self.role is LEADER
             self.become_follower(now_ns, message.term, 0, vote=sender if up_to_date else 0)

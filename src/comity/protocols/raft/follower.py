@@ -15,6 +15,7 @@ from comity.protocols.raft.messages import (
     ReadIndexReply,
 )
 from comity.protocols.raft.quiescence import Quiescence
+from comity.protocols.raft.records import TermStarts
 from comity.replica import NodeId
 from comity.replica.logged import ReadIndexClient
 
@@ -28,10 +29,14 @@ class RaftFollower:
         self.log, self.disk = elections.log, elections.disk
         self.acknowledgement_due = False
         """Whether to send an AppendReply at the end of this turn. One covers all Appends."""
+        self.snapshot_starts: TermStarts = ()
+        """The leader's terms, as sent with the snapshot that is arriving."""
 
     def on_append(self, sender: NodeId, message: Append) -> None:
         """Store the entries of an Append if it passes the consistency check (5.3, figure 2)."""
         log, previous = self.log, message.previous_index
+        if previous < log.base:
+            log.check_compacted(message)
         if not log.holds(previous, message.previous_term):
             # The hint lets the leader skip a whole term per probe.
             hint = log.hint(previous, message.previous_term)
@@ -78,21 +83,34 @@ class RaftFollower:
             quiet = message.quiet and self.quiescence.on_proposal(now_ns, message.commit)
             self.disk.send(sender, HeartbeatReply(message.term, message.round, self.log.matched, quiet))
 
+    def may_read_at(self, index: int) -> bool:
+        """Return False if the leader's read index, whose entry is of its term, conflicts with our log.
+
+        The reply can arrive before the Append that shows the contradiction.
+        """
+        return not self.log.conflicts_with(index, self.elections.term)
+
     def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
         """Complete or reject the in-flight batch of reads. Replies for earlier batches are ignored."""
         if message.number != self.read_index.batch_id or not self.read_index.inflight:
             return
         if message.refused or message.term < self.elections.term:
             self.read_index.reject_all("the leader is gone")
+        elif not self.may_read_at(message.index):
+            self.read_index.reject_all("the leader has another history")
         elif sender == self.elections.leader:
             self.follow_commit(message.index)
             self.read_index.on_reply(now_ns, message.index)
 
     def on_snapshot_chunk(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Have the node stage a chunk, unless the snapshot holds nothing new."""
+        self.log.check_entry(message.index, message.last_term)
+        if self.elections.committed_terms.are_missing_from(message.starts):
+            raise self.disk.history.contradicted(f"snapshot {message.index} lacks committed entries")
         if message.index <= self.log.commit:
             self.acknowledgement_due = True  # Report our position, so that the leader stops.
-        else:
+        elif not self.incoming.installing:
+            self.snapshot_starts = message.starts
             self.incoming.stage(now_ns, sender, message)
 
     def on_snapshot_installed(self, index: int) -> None:
@@ -101,6 +119,7 @@ class RaftFollower:
         log.install(index, arrived.term)
         log.matched = max(log.matched, index)
         log.write_base()
+        self.elections.committed_terms.adopt(self.snapshot_starts)
         self.configurations.install(index, arrived.members)
         self.configurations.reload_from(log, index + 1)
         self.acknowledgement_due = True

@@ -224,6 +224,8 @@ class RaftLeader:
         possible = message.round <= self.rounds.round
         peer = self.responder_progress(now_ns, sender, message, message.received if possible else NEVER)
         if peer is None:
+            if possible and self.elections.leads(message.term):
+                self.keep_probing(now_ns, sender)
             return
         peer.received = message.received
         if message.received < peer.match and peer.state is REPLICATE:
@@ -241,6 +243,13 @@ class RaftLeader:
                         self.read_quorum.select(now_ns, self.configurations.members)
         if message.quiet:
             self.quiescence.on_agreement(sender, message.round)
+
+    def keep_probing(self, now_ns: int, node: NodeId) -> None:
+        """Count a follower that reports more than our log as alive. It has another history, and learns that
+        only from an Append.
+        """
+        if (peer := self.followers.progress.get(node)) is not None:
+            peer.last_contact_ns = now_ns
 
     # -- reads (thesis 6.4)
 

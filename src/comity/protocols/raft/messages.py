@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from comity.protocols.raft.records import TermStarts
 from comity.replica import Codec
 from comity.replica.logged import Entry, Natural, messages
 
@@ -17,6 +18,8 @@ class RequestVote(messages.Message, frozen=True, tag=1):
     """Whether the leader requested this election, so that voters vote even if they believe that it
     is alive.
     """
+    starts: TermStarts = ()
+    """Where the latest terms begin in the candidate's log. Empty before format 16."""
 
 
 class VoteReply(messages.Message, frozen=True, tag=2):
@@ -30,6 +33,8 @@ class RequestPreVote(messages.Message, frozen=True, tag=3):
 
     last_index: Natural
     last_term: Natural
+    starts: TermStarts = ()
+    """As in `RequestVote`."""
 
 
 class PreVoteReply(messages.Message, frozen=True, tag=4):
@@ -64,6 +69,9 @@ class HeartbeatReply(messages.HeartbeatReply, frozen=True, tag=8):
 
 class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=9):
     """One chunk of a snapshot, from the leader of `term`."""
+
+    starts: TermStarts = ()
+    """Where the latest terms begin in the leader's log. Empty before format 16."""
 
 
 class SnapshotReply(messages.SnapshotReply, frozen=True, tag=10):

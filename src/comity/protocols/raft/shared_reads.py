@@ -53,6 +53,8 @@ def read_index(core: RaftCore, now_ns: int, term: int, nodes: frozenset[NodeId],
     if own == REFUSED or REFUSED in answers:
         return 0
     index = own or max(answers, default=0)
+    if not core.as_follower.may_read_at(index):
+        return 0
     if index > core.log.commit:
         core.as_follower.follow_commit(index)
     return index

@@ -10,6 +10,7 @@ from comity.replica.core import Core, CoreContext, Recovered, SharedBuffer
 from comity.replica.effects import NodeId, Record, SnapshotChunk, SnapshotRead
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.durable import DurableLog
+from comity.replica.logged.heartbeats import LONG_AGO_NS
 from comity.replica.logged.options import LogOptions
 from comity.replica.logged.recovery import LogRecovery, entry_records
 from comity.replica.logged.replicator import Replicator
@@ -65,6 +66,11 @@ class LoggedCore(Core):
     def end(self) -> tuple[int, int]:
         """(term, index) of the last entry."""
         return self.log.last_term, self.log.last
+
+    @property
+    def other_history_ns(self) -> int:
+        """When this replica last refused a candidate for having another history."""
+        return LONG_AGO_NS
 
     def overload_reason(self, payload: bytes) -> str:
         """Return why `payload` must be rejected for backpressure, or "" if it fits.

@@ -7,7 +7,7 @@ from collections import deque
 from comity.replica.effects import Committed, Record
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
-from comity.replica.logged.messages import Entry
+from comity.replica.logged.messages import Append, Entry
 from comity.replica.logged.recovery import Appended, base_record, encode_record
 
 
@@ -24,6 +24,7 @@ class DurableLog(Log):
         "disk",
         "durable",
         "matched",
+        "recorded_commit",
         "uncommitted_bytes",
         "unsynced",
         "unsynced_bases",
@@ -36,6 +37,8 @@ class DurableLog(Log):
         self.disk = disk
         self.commit = applied
         """The highest index known to be committed. All entries up to it were handed to the state machine."""
+        self.recorded_commit = 0
+        """An index that the WAL records as committed. After a restart it can be above `commit`."""
         self.matched = applied
         """The highest index up to which the log is known to match the leader's, durable or not."""
         self.durable = self.last
@@ -85,6 +88,24 @@ class DurableLog(Log):
             return self.ends_with(index, term)
         return index < self.base or self.term(index) == term
 
+    def conflicts_with(self, index: int, term: int) -> bool:
+        """Return True if no log with an entry of `term` at `index` can have all that is committed here."""
+        if index < self.base:
+            return term > self.base_term
+        return term != self.term(index) if index <= self.commit else term < self.term(self.commit)
+
+    def check_entry(self, index: int, term: int) -> None:
+        """Raise `Contradiction` if the leader's entry of `term` at `index` conflicts with committed ones."""
+        if self.conflicts_with(index, term):
+            what = f"entry {self.commit} is committed, but conflicts with the leader's entry {index}"
+            raise self.disk.history.contradicted(what)
+
+    def check_compacted(self, message: Append) -> None:
+        """Like `check_entry`, for the part of an Append that `holds` and `take_over` take on trust."""
+        compacted = message.entries[: self.base - message.previous_index]
+        term = compacted[-1].term if compacted else message.previous_term
+        self.check_entry(message.previous_index + len(compacted), term)
+
     def take_over(self, previous: int, entries: list[Entry]) -> int:
         """Merge the leader's `entries`, which follow index `previous`, overwriting any conflicting suffix.
 
@@ -120,8 +141,8 @@ class DurableLog(Log):
         Raises `Contradiction` if that would drop a committed entry.
         """
         history = self.disk.history
-        if index <= self.commit:
-            raise history.contradicted(f"asked to drop entry {index}, but {self.commit} is committed")
+        if index <= (commit := max(self.commit, self.recorded_commit)):
+            raise history.contradicted(f"asked to drop entry {index}, but {commit} is committed")
         history.remember("truncate", index, self.last)
         self.truncate(index)
         self.uncommitted_bytes = sum(map(size_of, self.after(self.commit)))
