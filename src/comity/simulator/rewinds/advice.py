@@ -37,7 +37,6 @@ class Advice:
         """Look after the nodes from now on."""
         for process in list(self._cluster.processes.values()):
             if advice := self._advice_of(process):
-                self._history.append(f"node {process.number} said: {advice}")
                 self._follow(process, advice)
         for old, new in list(self._successors.items())[:1]:
             self._advance_rebuild(old, new)
@@ -47,7 +46,8 @@ class Advice:
         """Return why the cluster does not yet serve with all its nodes, or None if it does."""
         reasons = [f"the rebuild of node {old} does not finish" for old in self._successors]
         for node, process in self._cluster.processes.items():
-            is_ready, text = process.host.health() if process.host else (False, "it is not running")
+            last_words = self._cluster.fatal_errors.get(node, "it is not running")
+            is_ready, text = process.host.health() if process.host else (False, last_words)
             if not is_ready and node not in self._cluster.replaced_nodes:
                 reasons.append(f"node {node} is not ready: {text}")
         return "; ".join(reasons + self._history) if reasons else None
@@ -55,7 +55,7 @@ class Advice:
     def _advice_of(self, process: Process) -> str:
         node, now_ns = process.number, self._cluster.world.now_ns
         if process.host is None:
-            return self._cluster.fatal_errors.pop(node, "")
+            return self._cluster.fatal_errors.get(node, "")
         is_ready, text = process.host.health()
         if is_ready or REBUILD not in text:
             self._refused_since_ns.pop(node, None)
@@ -68,6 +68,10 @@ class Advice:
         if (EMPTY_DIRECTORY if is_gateway else REBUILD) not in advice:
             detail = f"the {'gateway' if is_gateway else 'server'} has no advice that suits it: {advice}"
             raise ViolationFound("advice", detail, node)
+        if not is_gateway and cluster.leader_of("default") is None:
+            return  # `comity rebuild` refuses, and advises to start the others.
+        cluster.fatal_errors.pop(node, None)
+        self._history.append(f"node {node} said: {advice}")
         self.followed[WIPE_GATEWAY if is_gateway else "rebuild"] += 1
         if is_gateway:
             wipe_gateway(cluster, Fault(at_ms=0, kind=WIPE_GATEWAY, nodes=(node,)))()
