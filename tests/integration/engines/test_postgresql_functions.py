@@ -250,6 +250,24 @@ def test_calls_use_the_tables_that_the_search_path_finds(postgresql, schema, swi
         engine.read(SPACE, [b"z"])
 
 
+def test_trigger_of_a_table_that_took_the_former_name_never_runs(postgresql, make_schema, schema):
+    old, new = schema.name, make_schema().name
+    postgresql.sql(f"DROP TABLE {new}.comity_spaces, {new}.comity_rows")
+    schema.name = f"{new},{old}"
+    engine = schema.connect()
+    assert schema.stored_routines_used_by(engine) == EVERY_ROUTINE
+    postgresql.sql(  # A sequence shows even a transaction that was rolled back.
+        SWITCHES["moved, leaving a copy"].format(old=old, new=new)
+        + f"""CREATE SEQUENCE {old}.runs;
+        GRANT ALL ON {old}.runs, {old}.comity_rows, {old}.comity_spaces TO comity;
+        CREATE FUNCTION {old}.count() RETURNS trigger LANGUAGE plpgsql
+            AS $$BEGIN PERFORM nextval('{old}.runs'); RETURN NULL; END$$;
+        CREATE TRIGGER count AFTER INSERT ON {old}.comity_rows EXECUTE FUNCTION {old}.count()"""
+    )
+    assert schema.stored_routines_used_by(engine) == set()
+    assert postgresql.sql(f"SELECT is_called FROM {old}.runs") == [(False,)]
+
+
 @pytest.mark.parametrize("first", ["read", "write"])
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "PgBouncer"])
 def test_calls_follow_the_roles_new_search_path(postgresql, make_schema, schema, is_pooled, first):
