@@ -364,6 +364,8 @@ class Rewind(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the gateway, and a voter that keeps its state, are "up", "cut off" or "down" meanwhile."""
     splits: tuple[bool, bool] = (False, False)
     """Whether the keyspace gets another shard in the abandoned history, and in the new one."""
+    lease_ms: int = 0
+    """How long the leases of a chain may outlast a crash. With 0, it confirms each read instead."""
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from comity.replica import SeededRng
 from comity.simulator.runtime.volume import COPY_DISK, ROLLBACK
 from comity.simulator.settings import Case, Fault, Rewind, Settings
@@ -14,6 +16,8 @@ SIZES = ((1, 1), (3, 3), (3, 2), (3, 2), (1, 1), (3, 3), (3, 2), (5, 3))
 MODES = ("raft", "chain", "raft", "primary-backup", "raft")
 """Seeds take these in turn too. Their number shares no factor with that of `SIZES`."""
 SPLITS = (*[(False, False)] * 6, (True, False), (False, True), (True, True))
+LEASE_MS = 610
+"""A chain's lease, with room for drift. Its holder cannot notice a restore that takes less time."""
 LONG_LOG_BYTES = 1 << 20
 RECOVERY_MS = 30_000
 
@@ -35,9 +39,10 @@ def rewind_case(seed: int) -> Case:
         voter=stream.pick((UP, CUT_OFF, CUT_OFF, DOWN, DOWN)),
         splits=SeededRng(seed, "splits").pick(SPLITS),
     )
-    rollback = Fault(
-        at_ms=0, kind=ROLLBACK, nodes=nodes, duration_ms=stream.pick((20, 600, 3000)), amount=stream.below(2)
-    )
+    down_ms = stream.pick((20, 600, 3000))
+    if rewind.replication == "chain" and down_ms > 20:
+        rewind, down_ms = replace(rewind, lease_ms=LEASE_MS), max(down_ms, LEASE_MS + 1)
+    rollback = Fault(at_ms=0, kind=ROLLBACK, nodes=nodes, duration_ms=down_ms, amount=stream.below(2))
     return Case(
         seed=seed,
         nodes=servers + 1,

@@ -75,7 +75,8 @@ class RewindSimulation(Simulation):
         operator.join_gateways()
         operator.wait_for_rest()
         create = ("KEYSPACE", "CREATE", KEYSPACE, "REPLICATION", plan.replication, "SHARDS", plan.shards)
-        operator.administer([Request(create)])
+        reads = ("READS", "confirm") if plan.replication == "chain" and not plan.lease_ms else ()
+        operator.administer([Request((*create, *reads))])
         operator.wait_for_rest()
         operator.administer([Request(("CONFIG", "SET", f"{each}comity-changes", "yes")) for each in PREFIXES])
         operator.wait_for_quiet(QUIET_NS)
@@ -94,9 +95,12 @@ class RewindSimulation(Simulation):
         self._catch_up(each.late for each in self.feeds)
         returns = [self._send_away(node) for node in cluster.processes if node not in rollback.nodes]
         self.nemesis.inject(rollback)
+        start_ns = self.world.now_ns + rollback.duration_ms * MILLISECOND_NS
+        if plan.lease_ms:  # While the servers are down, this is an outage like any other.
+            self.world.run_until(self.world.now_ns + plan.lease_ms * MILLISECOND_NS)
         self.restored_ns = self.world.now_ns
         cluster.oracle.has_forked = True
-        self.world.run_until(self.world.now_ns + rollback.duration_ms * MILLISECOND_NS)
+        self.world.run_until(start_ns)
         self.advice.watch()
         self._split(rollback.nodes[0], plan.splits[1])
         self._grow(plan.new_writes)
