@@ -1,9 +1,10 @@
 """Executes COMITY.CHANGES, and keeps the clients that wait for events.
 
 A command makes attempts until it has a reply. A quick attempt takes what the local replicas have applied,
-which is committed but may be old. That is good enough to deliver events or to keep waiting. Every other
-outcome needs an exact attempt, which reads the catalogue and then the groups linearizably. So an empty reply
-means that no acknowledged change is missing, and a node that lags never rejects a valid cursor.
+which may be old. That is good enough to deliver events or to keep waiting, once each replica has been
+confirmed for the command. Every other outcome needs an exact attempt, which reads the catalogue and then the
+groups linearizably. So an empty reply means that no acknowledged change is missing, and a node that lags
+never rejects a valid cursor.
 
 Local replicas wake the waiting clients. The groups on other nodes are polled. Readers with the same
 question share a reply, and those whose prefix has not changed only move their cursors.
@@ -26,6 +27,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands, NodeCommand
+from comity.node.feed.confirmations import Confirmations
 from comity.node.feed.cursors import UNFINISHED, Cursor, oldest_groups
 from comity.node.feed.query import (
     NAME,
@@ -95,6 +97,8 @@ class Reader:
     skips_retired: bool = False
     """Whether the cursor 0 begins with the current shards."""
     unblock_reply: bytes = b""
+    confirmed: dict[int, bool] = field(default_factory=dict)
+    """By group ID, whether the confirmation of the local replica has succeeded."""
 
 
 @dataclass(eq=False)
@@ -116,6 +120,7 @@ class FeedReaders(Commands):
     _changed: set[int] = field(default_factory=set)
     """The groups whose waiting readers are about to be woken."""
     _shared: SharedWork = field(default_factory=SharedWork)
+    _confirmations: Confirmations = field(default_factory=Confirmations)
     _encoding: dict[Hashable, list[Reader]] = field(default_factory=dict)
     """The questions whose replies other threads are encoding, each with further readers that have it."""
 
@@ -152,6 +157,8 @@ class FeedReaders(Commands):
             self.lease.read(lambda error: self._fail(reader, error) if error else self._read(reader))
         elif (view := self._view(reader)) is None:
             return
+        elif replicas := self._replicas_to_confirm(reader):
+            self._confirm(reader, replicas)
         elif reply := self._shared.replies_at(self.context.now_ns).get(reader.question):
             self._finish(reader, reply)
         elif reader.question in self._encoding:
@@ -161,6 +168,30 @@ class FeedReaders(Commands):
             self._wait(reader, cursor)
         else:
             self._read_pages(reader, view)
+
+    def _replicas_to_confirm(self, reader: Reader) -> dict[int, LogReplicaBase]:
+        """Return the local replicas of the reader's cursor that are available and have yet to be asked."""
+        numbers = reader.query.cursor.positions if reader.query.cursor else ()
+        return {
+            number: group
+            for number in numbers
+            if number not in reader.confirmed
+            and isinstance(group := self.router.serving_handle(number), LogReplicaBase)
+            and self.admission.rejection(group, write=False) is None
+        }
+
+    def _confirm(self, reader: Reader, replicas: dict[int, LogReplicaBase]) -> None:
+        """Make the next attempt once these replicas have answered."""
+        awaited = set(replicas)
+
+        def on_answer(number: int, is_confirmed: bool) -> None:
+            reader.confirmed[number] = is_confirmed
+            awaited.remove(number)
+            if not awaited:
+                self._attempt(reader)
+
+        for number, replica in replicas.items():
+            self._confirmations.request(replica, self.context.now_ns, partial(on_answer, number))
 
     def _end_without_events(self, reader: Reader, view: FeedView, was_waiting: bool) -> Cursor | None:
         """Return the cursor at the end of the local replicas, if it is cheap to see that they have no event
@@ -173,6 +204,7 @@ class FeedReaders(Commands):
             group = self.router.serving_handle(number)
             if (
                 not isinstance(group, LogReplicaBase)
+                or not reader.confirmed.get(number)
                 or group.installing_snapshot
                 or view.is_retired(number)
                 or self.admission.rejection(group, write=False) is not None
@@ -291,7 +323,9 @@ class FeedReaders(Commands):
                 self._schedule(reader, self.context.now_ns)
 
         for number, position in positions.items():
-            may_be_old = not (reader.is_exact or view.is_retired(number))
+            may_be_old = reader.confirmed.get(number, False) and not (
+                reader.is_exact or view.is_retired(number)
+            )
             command = read_command(position, query.prefix, count)
             self._read_group(number, command, may_be_old, partial(on_result, number))
 

@@ -98,6 +98,16 @@ def test_abandoned_cursor_is_rejected_at_a_node_without_a_replica():
     assert all(is_abandoned(cluster, abandoned, "BLOCK 0", node) for node in (1, 2))
 
 
+@pytest.mark.parametrize("options", ["", "BLOCK 0"])
+def test_replica_that_cannot_reach_the_others_delivers_no_events(options):
+    cluster = servers_with_feed(nodes=3)
+    earlier = end_of_feed(cluster)
+    cluster.write("doubtful", 3)
+    assert len(Consumer(cluster, node=3, cursor=earlier).drain()) == 3
+    cluster.cut |= {(3, 1), (3, 2), (1, 3), (2, 3)}
+    assert Consumer(cluster, node=3, cursor=earlier).read(options).startswith(("CLUSTERDOWN", "TRYAGAIN"))
+
+
 @pytest.mark.parametrize("targets_were_read", [False, True])
 def test_cursor_past_an_abandoned_split_is_rejected_when_the_split_is_repeated(targets_were_read):
     cluster = servers_with_feed()

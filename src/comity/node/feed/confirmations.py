@@ -1,0 +1,35 @@
+"""Confirms that local replicas are part of their groups' present history, before a feed is read from them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.node.groups.internal_requests import submit_or_fail
+from comity.node.groups.local import LogReplicaBase
+from comity.store.feed.records import NEWEST, read_command
+
+_Waiters = list[Callable[[bool], None]]
+
+
+class Confirmations:
+    """Linearizable reads without events. The requests of one instant share them.
+
+    What a replica has applied is committed. But if the other servers have since returned to a disk snapshot,
+    it belongs to an abandoned history, and only they can tell.
+    """
+
+    def __init__(self) -> None:
+        self._pending: dict[tuple[LogReplicaBase, int], _Waiters] = {}
+
+    def request(self, replica: LogReplicaBase, now_ns: int, done: Callable[[bool], None]) -> None:
+        """Pass `done` whether the replica could serve a linearizable read."""
+        if (key := (replica, now_ns)) in self._pending:
+            self._pending[key].append(done)
+            return
+
+        def on_replies(found: list[bytes]) -> None:
+            for waiter in self._pending.pop(key):
+                waiter(found[0][:1] == b"$")
+
+        self._pending[key] = [done]
+        submit_or_fail(replica, [read_command(NEWEST, b"", 1)], on_replies)
