@@ -13,7 +13,7 @@ from comity.backup.barrier import Barrier
 from comity.backup.format import GroupManifest, Packer, RestorePoint
 from comity.backup.gaps import cut_off_replicas, missed_writes_warning
 from comity.backup.keyed_copy import MAX_CONCURRENT_GROUPS, RegisterCopy, run_together
-from comity.backup.log_copy import LogCopy, barrier_position
+from comity.backup.log_copy import LogCopy, barrier_position, have_every_entry
 from comity.backup.node_client import Nodes, same_request
 from comity.backup.transfer import SnapshotTransfer
 from comity.formats.keyspace_names import keyspace_of_group
@@ -29,6 +29,7 @@ from comity.node.runtime.messages.backup import (
     GetCatalogue,
     Greeting,
     Group,
+    LogPosition,
     PointStored,
     Position,
     Progress,
@@ -118,6 +119,11 @@ class BackupCapture:
         """The size of the entries that the current step of a fetch has copied."""
         self._incarnations: set[tuple[int, int]] = set()
         """The ID and incarnation of each node that took part in the last capture."""
+        self._last_incarnations: dict[int, int] = {}
+        """The same by node ID, also of the nodes that have been absent since."""
+        self._restarted_nodes: set[int] = set()
+        """The nodes that have restarted since the logs were last asked for their positions."""
+        self._metadata_start_overs = 0
         self._await_nodes_until_s = 0.0
         self._clock_steps = nodes.clock.steps
 
@@ -202,6 +208,7 @@ class BackupCapture:
         return is_stored
 
     def _capture(self) -> bool:
+        self._note_other_catalogue()
         nodes, present = self.nodes, self.poll_nodes()
         self._note_restarts(present.values())
         self._note_clock_steps()
@@ -214,12 +221,7 @@ class BackupCapture:
         since_ms = nodes.wall_ms()
         positions = self._barrier.positions(present, self._log_copies)
         cut_ms = nodes.wall_ms() + 1
-        for number, log in self._log_copies.items():
-            of_group = {at: positions[number] for at, positions in positions.items() if number in positions}
-            by_node = {present[at].node: log_position for at, log_position in of_group.items()}
-            log.set_target(
-                barrier_position(self._groups[number], by_node, alone=len(self._log_copies) == 1), of_group
-            )
+        self._set_targets(present, positions)
         cut_off = self._copy_changed_keys(present)
         at_ms = max(nodes.wall_ms() + 1 if self._leaderless_copies else cut_ms, self.packer.resumed_ms)
         if not self._fetch_log_entries():
@@ -264,6 +266,29 @@ class BackupCapture:
             nodes.request(notices, bool, POLL_TIMEOUT_S)
         return True
 
+    def _set_targets(
+        self, present: Mapping[str, Greeting], positions: Mapping[str, Mapping[int, LogPosition]]
+    ) -> None:
+        """Aim each log at the barrier. Have its history checked, unless the nodes that have kept running can
+        vouch for it. A gateway, or a voter without a majority, cannot.
+        """
+        restarted, self._restarted_nodes = self._restarted_nodes, set()
+        kept_running = {each.node for each in present.values()} - restarted
+        for number, log in self._log_copies.items():
+            group = self._groups[number]
+            of_group = {at: reports[number] for at, reports in positions.items() if number in reports}
+            by_node = {present[at].node: report for at, report in of_group.items()}
+            if restarted and not any(
+                have_every_entry(kept_running, group, each) for each in by_node.values()
+            ):
+                log.recheck_history()
+            log.set_target(barrier_position(group, by_node, alone=len(self._log_copies) == 1), of_group)
+
+    def _note_other_catalogue(self) -> None:
+        """Ask for the groups again once the metadata log has started over: its versions may repeat."""
+        if (log := self._log_copies.get(0)) and log.times_started_over != self._metadata_start_overs:
+            self._metadata_start_overs, self._next_catalogue_version = log.times_started_over, 0
+
     def _note_clock_steps(self) -> None:
         """Keep a step of the clock out of an idle period, where retention would take it for elapsed time."""
         if self._clock_steps != self.nodes.clock.steps:
@@ -272,6 +297,10 @@ class BackupCapture:
 
     def _note_restarts(self, greetings: Collection[Greeting]) -> None:
         """Await all nodes and check each log's history, if none has kept running since the last capture."""
+        for each in greetings:
+            if self._last_incarnations.get(each.node, each.incarnation) != each.incarnation:
+                self._restarted_nodes.add(each.node)
+            self._last_incarnations[each.node] = each.incarnation
         before, self._incarnations = self._incarnations, {(each.node, each.incarnation) for each in greetings}
         if self._log_copies and before.isdisjoint(self._incarnations):
             self._await_nodes_until_s = self.nodes.now_s() + CONNECT_WAIT_S

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -46,9 +46,13 @@ def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alon
     if not (best.still or alone):  # A follower may report after the leader has resumed.
         of_term = (each for each in positions.values() if each.end[0] == best.end[0])
         best = next((each for each in of_term if each.leads and each.still), best)
-    majorities = [2 * len(positions.keys() & set(voters)) > len(voters) for voters in best.voters]
-    enough = all(majorities) if majorities else any(node in positions for node in group.nodes)
-    return best.end if enough and (best.still or alone) else None
+    return best.end if have_every_entry(positions, group, best) and (best.still or alone) else None
+
+
+def have_every_entry(nodes: Collection[int], group: Group, report: LogPosition) -> bool:
+    """Return whether one of these nodes must have every committed entry, going by a replica's report."""
+    majorities = [2 * len(set(nodes) & set(voters)) > len(voters) for voters in report.voters]
+    return all(majorities) if majorities else any(node in nodes for node in group.nodes)
 
 
 @dataclass(slots=True)
@@ -116,6 +120,7 @@ class LogCopy:
         """The checksum of the last command up to `position`, or 0 if it is unknown."""
         self._sought_index = 0
         """The next entry to fetch in a backward search for that command, or 0. Later entries must wait."""
+        self.times_started_over = 0
         self._must_compare = False
         """Whether the search has to confirm `checksum`. Otherwise it only looks it up."""
 
@@ -246,6 +251,7 @@ class LogCopy:
                 self.packer.add(Entries(self.number, []), 0)
         self.base, self.snapshot, self.position = None, None, self._highest_applied
         self.checksum, self._must_compare = 0, False
+        self.times_started_over += 1
         self.sources = list(self._replicas)
         self.request_snapshot()
 

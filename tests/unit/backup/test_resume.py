@@ -1,11 +1,13 @@
 """A restarted backup continues the stored run, but never across a gap, a lost object or another history."""
 
+import itertools
 import random
 import tracemalloc
 from copy import deepcopy
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 from tests.support.backed_up_events import KEYS, before, contents, fill
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_timeline import DEFAULT_PLAN
@@ -248,6 +250,68 @@ def test_other_history_is_noticed_if_no_replica_has_the_entry(tmp_path, monkeypa
 
 def test_other_history_is_noticed_if_both_end_with_the_same_election(tmp_path):
     with_another_history(tmp_path, 3, then=Site.restart_nodes).point()
+
+
+def with_entropy(site):
+    """Let the nodes draw other incarnations in each further life, as servers do."""
+    lives, configured = itertools.count(), site.cluster.configured
+    site.cluster.configured = lambda config: replace(configured(config), entropy=b"%d" % next(lives))
+    return site
+
+
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
+def test_running_backup_notices_old_directories_although_one_node_has_kept_running(tmp_path, mode):
+    site = with_entropy(Site(tmp_path, nodes=3))
+    cluster, saved = site.cluster, {}
+    site.backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 1)
+    site.prefixes = ("k",)
+    site.write()
+    site.point()
+    number = cluster.hosts[1].metadata_group.catalogue.shard_maps()["k"].groups[0]
+    (node,) = [node for node, host in cluster.hosts.items() if number in host.router.replicas]
+    data = dict(site.data)
+    site.backup.asked.clear()
+
+    def restart(meanwhile):
+        cluster.hosts[node].jobs.sync()
+        cluster.run(50)
+        cluster.kill(node)
+        meanwhile()
+        cluster.start(node)
+        cluster.run(3000)
+
+    restart(
+        lambda: saved.update(
+            segments=deepcopy(cluster.segments[node]), engine=deepcopy(cluster.engines[node])
+        )
+    )
+    for _ in range(3):
+        site.write(b"lost")
+    site.point()
+    assert not site.copied
+    restart(
+        lambda: (
+            cluster.segments.update({node: saved["segments"]}),
+            cluster.engines.update({node: saved["engine"]}),
+        )
+    )
+    site.data = data
+    for _ in range(9):
+        site.write()
+    site.point()
+
+
+def test_running_backup_forgets_a_keyspace_of_the_abandoned_history(tmp_path):
+    site, saved = with_entropy(Site(tmp_path)), {}
+    cluster = site.cluster
+    site.restart_nodes(
+        lambda: saved.update(segments=deepcopy(cluster.segments), engines=deepcopy(cluster.engines))
+    )
+    site.backup.do("KEYSPACE", "CREATE", "abandoned")
+    site.point()
+    site.restart_nodes(lambda: vars(cluster).update(saved))
+    site.write()
+    site.point()
 
 
 def test_log_that_ends_with_elections_is_continued(tmp_path):
