@@ -20,7 +20,7 @@ from comity.blocks import (
     read_only,
 )
 from comity.blocks.replicated.protocol import copy as protocol
-from comity.blocks.replicated.protocol import entries
+from comity.blocks.replicated.protocol import entries, membership
 from comity.blocks.replicated.protocol.entries import Batch
 from comity.blocks.replicated.protocol.position import Position
 
@@ -311,6 +311,31 @@ def test_all_copies_stop_after_a_restore_and_the_next_one_does_not_wait_for_them
         with pytest.raises(CopyStoppedError, match="restored"):
             len(each)
     assert start(NewerShelf, timeout_s=2).proxy.reverse() is None
+
+
+@pytest.mark.parametrize("new_calls", [0, 1, 9])
+@pytest.mark.parametrize("is_write", [False, True])
+def test_copy_that_was_cut_off_stops_although_a_restored_log_has_grown_again(
+    cluster, start, name, monkeypatch, new_calls, is_write
+):
+    monkeypatch.setattr(membership, "SILENCE_S", 0.05)
+    absent, held = start(), []
+    assert len(absent.proxy) == 0
+    backup = cluster.execute(1, "DUMP", name)
+    absent.proxy.add("abandoned")
+    cluster.run(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(absent._driver, "_send", held.append)
+        cluster.run(2)
+        cluster.execute(1, "RESTORE", name, 0, backup, "REPLACE")
+        other = start()
+        assert len(other.proxy) == 0
+        for number in range(new_calls):
+            other.proxy.add(number)
+    for command in held:
+        absent._driver._send(command)
+    with pytest.raises(CopyStoppedError, match="restored"):
+        absent.proxy.add("next") if is_write else len(absent.proxy)
 
 
 def divert_appends(patch, copy, handle, after=0):

@@ -174,6 +174,7 @@ class Copy:
     def confirm_current(self, at_s: float) -> None:
         """Record that the copy had the whole log at this time. For any thread."""
         self._current_s = max(at_s, self._current_s or at_s)
+        self._log.note_answer(at_s)
 
     def status(self) -> CopyStatus:
         """Return what the copy knows about itself. For any thread."""

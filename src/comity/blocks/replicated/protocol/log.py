@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from comity.blocks.replicated.calls import CopyStoppedError
 from comity.blocks.replicated.protocol import entries, ledger
 from comity.blocks.replicated.protocol.entries import Batch, Calls, Entry, Snapshot, State, Upgrade
@@ -17,7 +19,15 @@ from comity.client.errors import UnknownOutcomeError
 
 AnyReplica = Replica | FirstReplica
 
+ABSENCE_S = 1.5
+"""After this long without an answer, the stream may have been restored and have grown again."""
+
 _LOG = logging.getLogger("comity")
+
+
+def _without_state(entry: Entry) -> Entry:
+    """Return what is worth keeping in order to recognize an entry."""
+    return replace(entry, state=b"") if isinstance(entry, Snapshot | State) else entry
 
 
 class Log:
@@ -36,16 +46,42 @@ class Log:
         self._local = local
         self._requeue = requeue
         self._has_loaded = False
+        self._last_applied: tuple[int, Entry] | None = None
+        self._answered_s = local.host.now_s()
+        self._was_absent = False
+
+    def note_answer(self, at_s: float) -> None:
+        """Record that the store has answered at this time. For any thread."""
+        if at_s - self._answered_s > ABSENCE_S:
+            self._was_absent = True
+        self._answered_s = max(self._answered_s, at_s)
+
+    def _check_history(self) -> Steps[None]:
+        """Follow an answer of the store. After an absence, compare the last applied entry with the stream's,
+        whose indexes alone may repeat. If it has been trimmed, have the replica loaded again.
+        """
+        self.note_answer(self._local.host.now_s())
+        if self._was_absent and self._last_applied is not None:
+            index, applied = self._last_applied
+            stored = dict((yield from self.stream.read(index, 1))).get(index)
+            if stored is None:
+                self.replica = self._last_applied = None
+            elif entries.fields_of(_without_state(stored)) != entries.fields_of(applied):
+                raise StreamReplacedError
+        self._was_absent = False
 
     def catch_up(self, last: int, entry: Entry | None = None) -> Steps[AnyReplica]:
         """Apply the log at least up to the index `last`. Pass the `entry` there to save reading it."""
+        yield from self._check_history()
         if entry is not None:
             self._apply_page([(last, entry)])
         while True:
             if self.replica is None:
                 yield from self._reload()
             elif (index := self.replica.position.index) < last:
-                if not self._apply_page((yield from self.stream.read(index + 1))):
+                page = yield from self.stream.read(index + 1)
+                yield from self._check_history()
+                if not self._apply_page(page):
                     self.replica = None
             else:
                 flight = self._local.flight
@@ -73,6 +109,7 @@ class Log:
                 return False
             replica.apply(entry)
             self.index = max(self.index, index)
+            self._last_applied = index, _without_state(entry)
             if isinstance(entry, Upgrade) and isinstance(replica, FirstReplica):
                 self.replica = self._upgraded(replica)
             elif isinstance(entry, Batch | Calls):

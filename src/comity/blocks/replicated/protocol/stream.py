@@ -104,11 +104,11 @@ class Stream:
         reply = yield ("XADD", self.key, "NOMKSTREAM", f"{self._epoch}-*", *entries.fields_of(entry))
         return None if reply is None else entries.parse_id(reply)[1]
 
-    def read(self, first: int) -> Steps[list[tuple[int, Entry]]]:
+    def read(self, first: int, count: int = PAGE_ENTRIES) -> Steps[list[tuple[int, Entry]]]:
         """Return some of the entries from the index `first` on, with their indexes."""
         command = (*LINEARIZABLE, "XRANGE", self.key, f"{self._epoch}-{first}", self._epoch)
         try:
-            reply = yield (*command, "COUNT", PAGE_ENTRIES)
+            reply = yield (*command, "COUNT", count)
         except CommandError as error:
             if is_transient(error):
                 raise
