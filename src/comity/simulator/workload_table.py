@@ -278,7 +278,6 @@ _TABLE = (
         simulation=RewindSimulation,
         violation_flags=("is_rewind",),
         reductions=("faults",),
-        follows_if=(),
     ),
     Workload(
         name="combined",
