@@ -16,7 +16,7 @@ from comity.keyspaces import catalogue
 from comity.keyspaces.backends import shared
 from comity.keyspaces.backends.descriptions import join_shared
 from comity.node.commands import shared_tracking
-from comity.node.groups.external import doubtful_writes
+from comity.node.groups.external import doubtful_writes, restore_check
 from comity.node.groups.processes import exchange, logs, outbox, quota
 from comity.protocols.engine.contract import Row
 from comity.replica import SeededRng
@@ -157,6 +157,11 @@ class MessageSimulation(Simulation):
         self._operator.wait_while(lambda: f"{victim.name} has not stopped" if victim.process.host else "")
 
     def _kill(self, victim: Application) -> None:
+        """Kill a process inside a batch, or with unreported writes that no `RestoreCheck` finds."""
+        if not self._step.endswith(INSIDE_BATCH):
+            self.world.run_until(self.world.now_ns + 2 * restore_check.ROUND_INTERVAL_NS)
+            victim.writer.send([Request(("SET", key, f"last of {victim.name}")) for key in KEYS])
+            self._wait_up_to(WORK_NS, lambda: not victim.writer.unanswered)
         victim.is_running, victim.publications.may_lose_last = False, True
         victim.process.crash()
 
