@@ -7,7 +7,7 @@ from tests.support.shared_processes import FAULTS, SharedProcesses
 from tests.support.tracking_caches import FRESH, KEY, Cache, Cell, Line, Processes
 from tests.support.verdicts import reports_of
 
-from comity.formats.versions import WITH_SHARED_SCRIPTS
+from comity.formats.versions import SUPPORTED
 from comity.node.status.verdict import judge
 from comity.protocols.engine.contract import Full, QuotaUse
 from comity.simulator.runtime.external_backend import ETCD, SimulatedEngine
@@ -53,7 +53,7 @@ class EngineWithHistory(SimulatedEngine):
 
 @pytest.fixture
 def world():
-    world = SharedProcesses(ETCD, WITH_SHARED_SCRIPTS)
+    world = SharedProcesses(ETCD, SUPPORTED.newest)
     EngineWithHistory(world)
     return world
 
