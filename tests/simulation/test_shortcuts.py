@@ -31,11 +31,11 @@ from comity.node.groups.log.waves import Wave
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
 from comity.node.groups.relay_queues import RelayQueue
-from comity.node.runtime.errors import INDETERMINATE, MOVED
+from comity.node.runtime.errors import INDETERMINATE, MISROUTED, MOVED
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.execute.rotation import Rotation
 from comity.node.txn.reply.order import QUEUED, ReplyOrder
-from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.retries import Retries
 from comity.node.txn.route import direct
 from comity.node.txn.route.direct import DirectTransactions
 from comity.simulator.campaign import Plan, hunt

@@ -53,6 +53,7 @@ GENERATORS = (
     ("unit/node/groups/test_shard_steps", "once_under_faults", 2),
     ("unit/node/test_time_to_answer", "before_a_default_client", 12),
     ("unit/node/txn/test_direct_transactions", "random_clients", 2),
+    ("unit/node/txn/test_own_errors", "whatever_error_they_return", 3),
     ("unit/node/txn/test_script_listings", "among_its_own_writes", 5),
     ("unit/node/txn/test_shared_batches", "crashes_and_partitions", 4),
     ("unit/node/txn/test_shared_scripts", "come_and_go", 2),

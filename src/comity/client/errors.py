@@ -29,7 +29,7 @@ DEFINITE_FAILURES = frozenset(
     }
 )
 """Error codes that guarantee that the command was not executed."""
-TRANSIENT_ERRORS = frozenset({"CLUSTERDOWN", "LOADING", "TRYAGAIN"})
+TRANSIENT_ERRORS = frozenset(phrases.REJECTION_CODES)
 """Definite failures that may clear up on another node, or after a short wait."""
 
 INDETERMINATE = "INDETERMINATE"
@@ -56,14 +56,6 @@ _CODES_WITHOUT_STATUS: dict[type[Exception], str] = {
 """More exception classes and their error codes, for redis-py versions whose exceptions have no
 `status_code`.
 """
-_REJECTION_PHRASES = (
-    phrases.NOTHING_DONE,
-    phrases.STARTING,
-    phrases.KEYSPACES_NOT_LOADED,
-    phrases.KEYSPACES_NOT_CREATED,
-    phrases.KEYSPACE_NOT_ACTIVE,
-)
-"""Each of the `TRANSIENT_ERRORS` with which a node can reject a script contains one of these."""
 _SCRIPT_LOCATION = re.compile(phrases.SCRIPT_LOCATION)
 """Matches the suffix of an error that a command has raised inside a script."""
 _PIPELINE_ERROR_PREFIX = " of pipeline caused error: "
@@ -90,7 +82,7 @@ def is_rejection_by_node(error: BaseException) -> bool:
     also write, and then return or raise an error with the same code.
     """
     text = str(error)
-    return any(phrase in text for phrase in _REJECTION_PHRASES) and not _SCRIPT_LOCATION.search(text)
+    return any(phrase in text for phrase in phrases.REJECTIONS) and not _SCRIPT_LOCATION.search(text)
 
 
 def reply_code(error: BaseException) -> str | None:

@@ -20,6 +20,12 @@ KEYSPACES_NOT_CREATED = "are not created yet"
 """Like `NOTHING_DONE`, until the keyspaces of the node's settings exist. Since b195f65a."""
 KEYSPACE_NOT_ACTIVE = "is being created or dropped"
 """Like `NOTHING_DONE`, while an earlier release changes the keyspace. Since b195f65a."""
+REJECTIONS = (NOTHING_DONE, STARTING, KEYSPACES_NOT_LOADED, KEYSPACES_NOT_CREATED, KEYSPACE_NOT_ACTIVE)
+"""A client runs a script again if its error has one of these and of `REJECTION_CODES`, and no
+`SCRIPT_LOCATION`. A node therefore removes them from such an error of a script's own.
+"""
+REJECTION_CODES = ("CLUSTERDOWN", "LOADING", "TRYAGAIN")
+"""The codes of the rejections that may clear up on another node, or after a short wait. Since 0da88543."""
 STOPPING = "this node is stopping"
 """A retry should go to another node. Since ad57317c."""
 INTERNAL_ERROR = "ERR internal error"

@@ -1,8 +1,9 @@
-"""Splits an encoded RESP array into its encoded elements, without decoding them."""
+"""Splits an encoded RESP array into its encoded elements, or replaces its errors, without decoding it."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 _LENGTH_PREFIXED_TYPES = b"$=!"
 _VALUES_PER_ENTRY = {ord("*"): 1, ord("~"): 1, ord(">"): 1, ord("%"): 2}
@@ -38,3 +39,14 @@ def split_array(reply: bytes) -> list[bytes]:
             elements.append(reply[start:position])
             start, missing_values = position, 1
     return elements
+
+
+def map_errors(change: Callable[[bytes], bytes], reply: bytes) -> bytes:
+    """Return a well-formed reply with `change` applied to each error in it, at any depth."""
+    parts, start = [], 0
+    while (end := reply.find(b"\r\n", start) + 2) > 1:
+        if reply[start] in _LENGTH_PREFIXED_TYPES and (size := int(reply[start + 1 : end - 2])) >= 0:
+            end += size + 2
+        part, start = reply[start:end], end
+        parts.append(change(part) if part[:1] == b"-" else part)
+    return b"".join(parts)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import repeat
 from operator import attrgetter
 from typing import Protocol
 
@@ -84,6 +85,12 @@ class Delivery:
             if connection.may_have_executed(args):
                 reply = INDETERMINATE
         if executed is not None:
+            if (
+                executed.info.has_nested_replies
+                and not failed
+                and connection.number in self.clients.connections
+            ):
+                reply = reworded_within(reply, connection.executing_commands)
             self.accounting.on_answered(executed, [reply], failed)
         elif failed:
             self.accounting.on_untimed_error(connection, reply, rejected, args)
@@ -160,7 +167,10 @@ class Delivery:
         if (
             failed or request.finish is not None or request.info.has_nested_replies
         ) and connection.number in self.clients.connections:
-            replies = list(map(reworded_within if request.info.has_nested_replies else reworded, replies))
+            if request.info.has_nested_replies:
+                replies = list(map(reworded_within, replies, repeat(connection.executing_commands)))
+            else:
+                replies = list(map(reworded, replies))
             if failed and len(request.commands) >= len(replies):
                 replies = list(map(naming_unsupported_option, request.commands, replies))
         connection.add_replies(replies)
@@ -220,7 +230,7 @@ class Delivery:
         if start is None:
             return False
         if start:
-            connection.add_replies(list(map(reworded_within, replies[:start])))
+            connection.add_replies(list(map(reworded, replies[:start])))
             self.accounting.on_answered(request, replies[:start], True)
             if connection.subscriber.tracking is not None:
                 self.clients.on_tracked_reply(connection, request.commands[:start], 0)

@@ -425,6 +425,7 @@ ERROR_TEXTS = (
     "ERR the session token belongs to another cluster",
     "ERR the syntax at `…` is not supported in a regular expression",
     "ERR the time is out of range",
+    "ERR the transaction has run, and one result is:",
     "ERR the value is too large for DUMP; read it with its own commands",
     "ERR the value would exceed … bytes, the limit for a collection in a gossip keyspace; use a raft, chain or primary-backup keyspace",
     "ERR the value would exceed … bytes, the limit in a gossip keyspace; use a raft, chain or primary-backup keyspace",

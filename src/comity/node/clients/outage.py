@@ -22,8 +22,8 @@ from comity.node.clients.held_commands import (
 )
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.waits import OUTAGE, Waits
-from comity.node.runtime import errors
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import rejection_of
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
@@ -34,27 +34,15 @@ HALF_CLOSED_WAIT_NS = 500 * MILLISECOND_NS
 SAME_OUTAGE_TIMEOUTS = 3
 """A blocking command that fails more than this many request timeouts after its retry has met a new outage."""
 
-_REFUSALS = frozenset(
-    {errors.NO_QUORUM, errors.STOPPING, errors.MOVED, errors.HELD, errors.REPLICA_BEHIND, errors.PARK_TIMEOUT}
-    | {errors.CONTENTION_ERROR, errors.NOT_CAUGHT_UP, errors.NOT_RECORDED}
-)
-"""The errors of a command that had no effect. Other TRYAGAIN errors are about limits, and are sent."""
-_ENDINGS = frozenset(
-    {errors.INDETERMINATE, errors.PARTLY_EXECUTED, errors.REPLY_NOT_STORED, errors.REPLY_LOST}
-    | {errors.DISK_STALLED, errors.NOT_A_MEMBER, errors.REPLICA_DAMAGED, errors.OLD_COPY}
-)
-"""The errors after which a retry is unsafe, or another node would serve the client better."""
-
 
 def is_outage_error(reply: bytes) -> bool:
     """Return whether a reply means that this node or a group is unavailable."""
-    return reply[:1] == b"-" and (
-        reply.startswith(b"-CLUSTERDOWN") or reply in _REFUSALS or _is_ending(reply)
-    )
+    return reply[:1] == b"-" and (rejection := rejection_of(reply)) is not None and rejection.is_outage
 
 
 def _is_ending(reply: bytes) -> bool:
-    return reply in _ENDINGS or reply.startswith(errors.BACKEND_UNKNOWN_PREFIX)
+    """Return whether a retry is unsafe, or only another node can serve the client."""
+    return (rejection := rejection_of(reply)) is not None and not rejection.can_wait
 
 
 @dataclass(eq=False)
@@ -168,9 +156,7 @@ class Outage:
         info = self.command_index.find(args[0])
         if info is None or _is_ending(reply):
             return False
-        if info.runs_script or info.kind == LOCAL:  # A script can return an error after it has written.
-            return reply in _REFUSALS or reply.startswith(errors.BACKEND_DOWN_PREFIX)
-        return info.kind == READ or is_outage_error(reply)
+        return (info.kind == READ and not info.runs_script) or is_outage_error(reply)
 
     def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:
         context, hold = self.context, self._holds.get(connection)

@@ -11,10 +11,14 @@ A new text keeps the error code, and every fragment of `formats.phrases` that cl
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
-from comity.formats import phrases
+from comity.formats import phrases, resp
 from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
+from comity.formats.reply_arrays import map_errors, split_array
+from comity.node.clients.command_info import CommandInfo
 from comity.node.runtime import errors
+from comity.node.runtime.script_errors import ScriptFailure, marked
 from comity.store import execution
 from comity.store.commands import migration, ranges
 from comity.store.sessions import client_sessions, receipts
@@ -114,8 +118,7 @@ _MISREAD_XADD = (b"-ERR wrong number of arguments", b"-ERR Invalid stream ID")
 _NO_IDMP = (
     f"-ERR XADD with IDMP or IDMPAUTO is not supported; use {phrases.CLIENT_ONCE} to make a retry safe\r\n"
 ).encode()
-_LENGTH_PREFIXED_TYPES = b"$=!"
-"""The RESP types whose header gives the length of a payload."""
+_SCRIPT_LOCATION = re.compile(phrases.SCRIPT_LOCATION.encode())
 
 
 def _pattern(frozen: bytes) -> re.Pattern[bytes]:
@@ -138,9 +141,15 @@ def _keyspace_of(group: bytes) -> bytes:
 
 
 def reworded(reply: bytes) -> bytes:
-    """Return an error reply in its current wording. Any other reply is returned unchanged."""
+    """Return an error reply in its current wording. Any other reply is returned unchanged, and so is an error
+    that a script has returned, as opposed to one that its command has raised.
+    """
     if reply[:1] != b"-":
         return reply
+    if isinstance(reply, ScriptFailure):
+        reply = bytes(reply)
+        if not _SCRIPT_LOCATION.search(reply):
+            return reply
     start = len(_ABORTED) if reply.startswith(_ABORTED) else 1
     for pattern, texts, placeholders in _RULES:
         if found := pattern.match(reply, start):
@@ -169,14 +178,27 @@ def naming_unsupported_option(args: list[bytes], reply: bytes) -> bytes:
     return reply if options.isdisjoint((b"IDMP", b"IDMPAUTO")) else _NO_IDMP
 
 
-def reworded_within(reply: bytes) -> bytes:
-    """Like `reworded`, and also for the errors inside an aggregate, such as the reply to EXEC."""
+def reworded_within(reply: bytes, queued: Sequence[tuple[CommandInfo, list[bytes]]] = ()) -> bytes:
+    """Like `reworded`, and also for the errors inside the reply to an EXEC of the commands `queued`."""
     if b"\r\n-" not in reply:
         return reworded(reply)
-    parts, start = [], 0
-    while (end := reply.find(b"\r\n", start) + 2) > 1:
-        if reply[start] in _LENGTH_PREFIXED_TYPES and (size := int(reply[start + 1 : end - 2])) >= 0:
-            end += size + 2
-        parts.append(reworded(reply[start:end]))
-        start = end
-    return b"".join(parts)
+    if reply[:1] != b"*" or len(results := split_array(reply)) != len(queued):
+        return map_errors(_reworded_element, reply)
+    return resp.array(
+        [
+            _reworded_element(marked(result))
+            if info.runs_script and result[:1] == b"-"
+            else map_errors(_reworded_element, result)
+            for (info, _), result in zip(queued, results, strict=True)
+        ]
+    )
+
+
+def _reworded_element(error: bytes) -> bytes:
+    """Reword an error inside the reply to EXEC. A client would take LOADING for a rejection of the EXEC."""
+    error = reworded(error)
+    return (
+        b"-ERR the transaction has run, and one result is: " + error[1:]
+        if error[:9] == b"-LOADING "
+        else error
+    )

@@ -42,20 +42,19 @@ from comity.node.groups.relay_pool import Pooled, RelayPool
 from comity.node.groups.relay_queues import RelayQueue, RelayQueues
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
-    DISK_STALLED,
     INDETERMINATE,
-    LOADING,
     MOVED,
     NO_QUORUM,
+    NODE_REJECTIONS,
     OVERLOADED,
     REPLICA_BEHIND,
-    REPLICA_DAMAGED,
     REPLY_LOST,
     REPLY_NOT_STORED,
     STOPPING,
     TIMEOUT_PREFIXES,
 )
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.script_errors import mark_all
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 from comity.store.command_table import keys_of
 from comity.store.commands.settlement import SETTLE, settled_replies
@@ -80,8 +79,6 @@ TROUBLE_TTL_NS = 10_000_000_000
 FULL_TTL_NS = 12_000_000_000
 """How long a `ShardFull` counts. That covers one lost notice."""
 NOT_FULL = messages.ShardFull(is_at_maxmemory=False, is_disk_full=False)
-NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
-"""The errors with which one replica rejects commands that another may accept."""
 
 
 class GroupProxy(RemoteGroup):
@@ -380,6 +377,8 @@ class GroupProxy(RemoteGroup):
             return  # The next check asks again.
         run, known = inflight.client_request, settled_replies(results[0])
         self._finish(request)
+        if known:
+            mark_all(known, (at for at, (info, _, _) in enumerate(run.validated) if info.runs_script))
         if known is None:
             self.request_ids.discard_channels()
         elif not known and self.clients.outage.needs_recheck(run):
@@ -495,6 +494,8 @@ class GroupProxy(RemoteGroup):
             return True
         if relayed.contexts:
             inflight.client_request.session.remember_contexts(relayed.contexts)
+        if relayed.script_failures:
+            mark_all(relayed.replies, relayed.script_failures)
         self._on_replies(inflight, relayed)
         return True
 

@@ -27,13 +27,12 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import MAX_CONCURRENT_PARTS
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, size_of, submit
-from comity.node.runtime.errors import HELD, INTERNAL_ERROR, OVERLOADED, PARK_TIMEOUT
+from comity.node.runtime.errors import HELD, INTERNAL_ERROR, MISROUTED, OVERLOADED, PARK_TIMEOUT
 from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Checkpoint, LongTask
 from comity.node.search.scope import Rejected, Scope, Scopes, Shard
 from comity.node.search.steps import PAUSE, SLICE, Answer, Round, Steps
-from comity.node.txn.retries import MISROUTED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError

@@ -30,6 +30,7 @@ from comity.node.runtime.errors import (
     CONTENTION_ERROR,
     HELD,
     INDETERMINATE,
+    MISROUTED,
     MOVED,
     NO_QUORUM,
     OVERLOADED,
@@ -39,7 +40,6 @@ from comity.node.runtime.errors import (
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
 from comity.store import execution
-from comity.store.commands import migration
 from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED, REPLAY
 from comity.store.scripts.overlay import Overlay
 from comity.units import MILLISECOND_NS
@@ -72,8 +72,6 @@ SCRIPT_CONTENTION_ERROR = (
 PIPELINE_DROPPED = CONTENTION_ERROR
 """Ends a combined pipeline, whose commands then run one by one."""
 
-MISROUTED = frozenset({HELD, MOVED, migration.MOVED})
-"""The errors with which a group reports that its keys have migrated or are migrating."""
 TRANSIENT_ERRORS = MISROUTED | {OVERLOADED}
 """The errors after which a lock-free read is worth another attempt."""
 

@@ -16,11 +16,11 @@ from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.relay_pool import RelayPool
-from comity.node.runtime.errors import HELD, INDETERMINATE
+from comity.node.runtime.errors import HELD, INDETERMINATE, MISROUTED
 from comity.node.txn.commit.one_group import ConflictSet
 from comity.node.txn.execute import replica
 from comity.node.txn.execute.queue import merge_overlapping
-from comity.node.txn.retries import MISROUTED, Retries
+from comity.node.txn.retries import Retries
 from comity.node.txn.route import direct as direct_route
 from comity.node.txn.route.direct import DirectTransactions
 from comity.replica import NodeId

@@ -63,4 +63,4 @@ class TicketRecordBuilder:
     def _kept(self, replies: list[bytes]) -> list[bytes]:
         replies = within(replies, self._bytes_left)
         self._bytes_left -= sum(map(len, replies))
-        return replies
+        return [*map(bytes, replies)]  # A `ScriptFailure` cannot be encoded.

@@ -370,6 +370,8 @@ class RelayedWithContexts(Relayed, frozen=True):
     """A `Relayed` with the new `Session.contexts` of its keys. Since cluster format 11."""
 
     contexts: dict[bytes, tuple[int, bytes]] = {}
+    script_failures: list[int] = []
+    """The positions of the replies that are a `ScriptFailure`. Nodes before cluster format 16 ignore it."""
 
 
 class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):

@@ -21,7 +21,7 @@ from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.waves import Wave
-from comity.node.runtime.errors import BACKEND_UNKNOWN_PREFIX, NOT_EXECUTED_PREFIXES
+from comity.node.runtime.errors import BACKEND_UNKNOWN_PREFIX, MISROUTED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.messages.core import KeyClaims
 from comity.node.runtime.messages.outcome import OutcomeQuery, OutcomeReport
 from comity.node.runtime.spans import ActiveSpan
@@ -31,7 +31,7 @@ from comity.node.txn.commit.late_steps import LateSteps
 from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
-from comity.node.txn.retries import MISROUTED, may_have_committed
+from comity.node.txn.retries import may_have_committed
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step

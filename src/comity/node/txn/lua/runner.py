@@ -12,10 +12,10 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_SCRIPT_FAILURES
 from comity.node.auth.acl import NO_DEBUGGER
 from comity.node.auth.write_gate import is_write
-from comity.node.clients.connection import Connection
+from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
@@ -30,7 +30,8 @@ from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.peers import Peers
-from comity.node.runtime.errors import TAKES_WORK, TRANSIENT_PREFIXES, after_writes
+from comity.node.runtime.errors import TAKES_WORK
+from comity.node.runtime.script_errors import NESTED_LOADING, own_reply
 from comity.node.txn.lua.cache import ScriptCache
 from comity.node.txn.lua.cold_keys import with_preparation
 from comity.node.txn.lua.databases import (
@@ -292,8 +293,9 @@ class ScriptRunner(Commands):
             overlay.abort_reason = OUTGROWN
         elif lua.aborted:
             overlay.abort_reason = overlay.abort_reason or reply
-        elif reply.startswith(TRANSIENT_PREFIXES) and overlay.written_bytes and not overlay.abort_reason:
-            reply = after_writes(reply)
+        elif (reply[:1] == b"-" or NESTED_LOADING in reply) and not overlay.abort_reason:
+            may_be_old = connection.proxied_group != NO_GROUP and self.context.format < WITH_SCRIPT_FAILURES
+            reply = own_reply(reply, bool(overlay.written_bytes), may_be_old)
         if after_run and (undo := after_run()):
             overlay.undos.append(undo)
         return reply

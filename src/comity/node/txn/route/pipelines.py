@@ -32,6 +32,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.runtime.errors import NO_QUORUM, TIMEOUT_PREFIXES
+from comity.node.runtime.script_errors import marked
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import cross_shard_rejection
 from comity.node.txn.reply.order import ReplyOrder
@@ -299,7 +300,9 @@ class PipelineCombiner(Commands):
             next(results) if _needs_group(info) else run_local(connection, info, args) or resp.OK
             for info, args in (step[1:-1] if len(step) > 1 else step)
         ]
-        return resp.array(replies) if len(step) > 1 else replies[0]
+        if len(step) > 1:
+            return resp.array(replies)
+        return marked(replies[0]) if step[0][0].runs_script else replies[0]
 
 
 def _runs_on_replica(groups: Collection[GroupHandle]) -> bool:

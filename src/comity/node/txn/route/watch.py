@@ -18,9 +18,8 @@ from comity.node.clients.session import Session
 from comity.node.dispatch.local import Handler
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import OnReplies, read_from_groups
-from comity.node.runtime.errors import TRANSIENT_PREFIXES
+from comity.node.runtime.errors import MISROUTED, TRANSIENT_PREFIXES
 from comity.node.txn.participants import cross_shard_rejection, one_group_rejection, unsupported_error
-from comity.node.txn.retries import MISROUTED
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.store.commands.two_phase import decode_versions_reply, encode_versions
