@@ -843,6 +843,9 @@ class _Upcalls:
         else:
             self._node.old_copies.on_refused(peer)
 
+    def on_contradicted(self, reason: str) -> None:
+        self._node.old_copies.on_contradicted(reason)
+
     def on_handshake_accepted(self, peer: NodeId) -> None:
         self._node.old_copies.on_accepted(peer)
 

@@ -77,6 +77,9 @@ class OldCopies:
         """For each copy that this node has decided to accept, until when it is told to await leaders."""
         self._wait_timer = context.timers.register(TimerId.ACCEPTED_COPY, self._check_leaders)
         self._wait_until_ns = 0
+        self._contradiction = ""
+        """Why this node is about to stop, if a peer has contradicted it."""
+        self._stop_timer = context.timers.register(TimerId.CONTRADICTED, self._stop)
 
     def peer_handlers(self) -> dict[int, PeerHandler]:
         """Return the handler of each kind of message."""
@@ -165,17 +168,40 @@ class OldCopies:
         context, peers = self._context, self._peers
         # With Byzantine keyspaces no single peer is believed.
         is_copy = bool(self._refusers or peers.newer_members) and not peers.router.byzantine_replicas
+        is_copy = is_copy or bool(self._contradiction)
         if peers.own_state_loss_report and not context.is_refused_copy:
             return  # This node has an empty directory.
         context.is_refused_copy = is_copy
         context.admission_epoch += 1
         if not is_copy:
             peers.own_state_loss_report = ""
+        elif self._contradiction:
+            peers.own_state_loss_report = self._contradiction
         elif self._refusers:
             reason = old_copy_rejection(context.node)
             peers.own_state_loss_report = f"node {min(self._refusers)} rejected this node: {reason}"
         else:
             peers.own_state_loss_report = "it has been accepted, and waits for the election of leaders"
+
+    def on_contradicted(self, reason: str) -> None:
+        """Stop this node. If it has refused copies, first leave the service and let them connect, because
+        they would otherwise stay out of service themselves.
+        """
+        if self._contradiction:
+            return
+        self._contradiction = reason
+        if not (self._refused or self._just_accepted()):
+            self._stop()
+            return
+        self._electing_until_ns.clear()
+        for node in sorted(self._refused):
+            self._accept(node)
+        self._update_own_state()
+        self._stop_timer.set(self._context.now_ns + EVIDENCE_NS)
+
+    def _stop(self) -> None:
+        self._stop_timer.set(NEVER)
+        self._context.fail(self._contradiction)
 
     # -- accepting copies
 
@@ -210,7 +236,7 @@ class OldCopies:
         """Return whether the copies have gone on without a node, whose records then mean nothing."""
         since_ns = self._context.now_ns - EVIDENCE_NS
         cores = (group.core for group in self._peers.router.log_replicas())
-        return self._peers.contradicted_ns != NEVER or any(
+        return bool(self._contradiction) or any(
             isinstance(core, LoggedCore) and core.other_history_ns > since_ns for core in cores
         )
 

@@ -30,14 +30,12 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
 from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
-from comity.replica import NEVER, Codec, Contradiction, Member, NodeId
+from comity.replica import Codec, Contradiction, Member, NodeId
 
 MAX_HANDSHAKE_PEERS = 128
 """The maximum number of peers whose handshakes are remembered."""
 REFUSAL_FRESH_NS = 5_000_000_000
 """How long a peer's rejection of this node's handshake is reported."""
-ANSWER_NS = 500_000_000
-"""How long the answer to a handshake may take to arrive."""
 
 MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
 """The maximum number of messages buffered for groups that this node does not know yet, and the size limit of
@@ -94,6 +92,9 @@ class PeerListener(Protocol):
 
     def on_copy_rejected(self, peer: NodeId, directory: str) -> None:
         """Handle an authenticated peer that runs on an old copy of its data directory."""
+
+    def on_contradicted(self, reason: str) -> None:
+        """Stop this node, because a peer's log conflicts with entries that are committed here."""
 
     def on_handshake_accepted(self, peer: NodeId) -> None:
         """Handle a peer whose data directory has passed the checks."""
@@ -166,8 +167,6 @@ class Peers:
         """The last report of a peer contradicting this node's committed entries. One of the two nodes is
         faulty.
         """
-        self.contradicted_ns = NEVER
-        """When that first happened."""
         self._handshake_addresses: dict[int, str] = {}
         self._handshakes: dict[int, tuple[int, str]] = {}
         """The incarnation (start count) and the unique data directory name in each peer's last handshake."""
@@ -620,11 +619,8 @@ class Peers:
             group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:
             self.last_contradiction = str(error)
-            self.contradicted_ns = min(self.contradicted_ns, self.context.now_ns)
             self.context.log_event("peer message refused", peer=peer, group=group.name, error=error.what)
-            if self._must_release_copies():
-                return False  # The peer repeats its message.
-            self.context.fail(
+            self.listener.on_contradicted(
                 f"node {peer} contradicts entries that this node has committed in keyspace "
                 f"{group.keyspace_name} ({error.what}). The other members have lost data, or were put back "
                 f"to disk snapshots. {self._advice_after_contradiction()}"
@@ -633,17 +629,6 @@ class Peers:
         finally:
             self.scheduler.on_input(group)
         return True
-
-    def _must_release_copies(self) -> bool:
-        """Return whether this node, which is contradicted, must first take back its refusals of old copies.
-        They would otherwise stay out of service after it has stopped.
-        """
-        now_ns = self.context.now_ns
-        is_answering = any(
-            now_ns - self.last_handshake_ns.get(node, 0) < ANSWER_NS for node in self.accepted_copies_ns
-        )
-        is_refusing = bool(self.data_loss_rejections)
-        return (is_refusing or is_answering) and now_ns - self.contradicted_ns < REFUSAL_FRESH_NS
 
     def _advice_after_contradiction(self) -> str:
         if self.is_gateway(self.context.node):

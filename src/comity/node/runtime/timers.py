@@ -81,6 +81,7 @@ class TimerId(IntEnum):
     INDEX_EXPIRY = auto()
     PROGRESS = auto()
     ACCEPTED_COPY = auto()
+    CONTRADICTED = auto()
 
 
 class Timer:

@@ -74,7 +74,7 @@ def check_return(seed, mode, restarts, writes, state, has_leader):
             cluster.hosts[3].wal.progress.forget(node)  # The records lag, so it may refuse only one copy.
         for node in () if has_leader else (1, 2):
             cluster.restart(node)
-        for _ in range(12):
+        for _ in range(8):
             cluster.pass_time(300)
             for key, value in (("key", NEW), ("k:key", NEW), ("k:stock", NONE)):
                 connection = cluster.connect(3)
@@ -82,6 +82,7 @@ def check_return(seed, mode, restarts, writes, state, has_leader):
                 cluster.pass_time(100)
                 reply = cluster.replies.get((3, connection), b"-")
                 assert reply == value or reply.startswith(b"-"), (key, reply)
+    cluster.pass_time(5000)
     if cluster.hosts[3].fatal:
         assert "comity rebuild" in cluster.failures[3]
         assert not cluster.hosts[3].health()[0]
