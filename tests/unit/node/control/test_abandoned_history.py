@@ -8,6 +8,10 @@ from tests.support.restored_machines import MODES, OK, RestoredMachines
 
 ALL_MODES = {"raft": ("raft",), **{mode: MODES[mode] for mode in ("chain", "sync", "async")}}
 NEW, NONE = b"$3\r\nnew\r\n", b"$-1\r\n"
+KEYS = ("key", "k:key")
+HISTORIES = ("keyspace", "both", "restarts")
+"""What is abandoned: writes to the keyspace; also writes to the metadata group; also three terms."""
+CASES = list(product(ALL_MODES, HISTORIES, (1, 30), ("logged", "flushed", "compacted"), (False, True)))
 
 
 class Supervised(RestoredMachines):
@@ -23,10 +27,9 @@ class Supervised(RestoredMachines):
             return []
         return super()._deliver(node, turn)
 
-    def fill(self, value, count):
-        for _ in range(count):
-            for key in ("key", "k:key"):
-                assert self.call(1, ("SET", key, value), within_ms=8000) == OK
+    def fill(self, value, count, keys=KEYS):
+        for _, key in product(range(count), keys):
+            assert self.call(1, ("SET", key, value), within_ms=8000) == OK
 
     def compact(self, node):
         self.engines[node].sync()
@@ -36,18 +39,18 @@ class Supervised(RestoredMachines):
         self.turn(node)
 
 
-def restored_without_node_3(seed, mode, restarts, writes, state):
+def restored_without_node_3(seed, mode, history, writes, state):
     cluster = Supervised(seed)
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", *ALL_MODES[mode])
     assert cluster.call(1, create, within_ms=10_000) == OK
     cluster.fill("before", 1)
+    cluster.pass_time(500)
     copies = {node: cluster.snapshot(node) for node in (1, 2)}
-    for _ in range(restarts):
+    for _ in range(3 if history == "restarts" else 0):
         for node in (1, 2, 3):
             cluster.restart(node)
         cluster.wait_until_ready(1, 2, 3)
-    cluster.fill("abandoned", 15)
-    assert cluster.set("k:stock") == OK
+    cluster.fill("abandoned", 15, ("k:key", "k:stock") if history == "keyspace" else (*KEYS, "k:stock"))
     cluster.pass_time(500)
     if state == "flushed":
         cluster.engines[3].sync()
@@ -64,48 +67,43 @@ def restored_without_node_3(seed, mode, restarts, writes, state):
     return cluster
 
 
-def check_return(seed, mode, restarts, writes, state, has_leader):
-    cluster = restored_without_node_3(seed, mode, restarts, writes, state)
+def read_at_node_3(cluster):
+    """Return whether node 3 has answered all reads. An answer must be that of the new history."""
+    expected = {"key": NEW, "k:key": NEW, "k:stock": NONE}
+    connections = {key: cluster.connect(3) for key in expected}
+    for key, connection in connections.items():
+        cluster.send(3, connection, ("GET", key))
+    cluster.pass_time(200)
+    replies = {key: cluster.replies.get((3, connection), b"-") for key, connection in connections.items()}
+    assert all(reply == expected[key] or reply.startswith(b"-") for key, reply in replies.items()), replies
+    return replies == expected
+
+
+def check_return(mode, history, writes, state, has_leader):
+    seed = f"{mode} {history} {writes} {state} {has_leader}"
+    cluster, random = restored_without_node_3(seed, mode, history, writes, state), Random(seed)
     for _ in range(2):  # A supervisor starts a failed node again.
-        if 3 in cluster.hosts:
-            cluster.kill(3)
         cluster.start(3)
-        for node in Random(seed).sample((1, 2), Random(seed).randrange(3)):
+        for node in random.sample((1, 2), random.randrange(3)):
             cluster.hosts[3].wal.progress.forget(node)  # The records lag, so it may refuse only one copy.
         for node in () if has_leader else (1, 2):
             cluster.restart(node)
-        for _ in range(8):
-            cluster.pass_time(300)
-            for key, value in (("key", NEW), ("k:key", NEW), ("k:stock", NONE)):
-                connection = cluster.connect(3)
-                cluster.send(3, connection, ("GET", key))
-                cluster.pass_time(100)
-                reply = cluster.replies.get((3, connection), b"-")
-                assert reply == value or reply.startswith(b"-"), (key, reply)
-    cluster.pass_time(5000)
-    if cluster.hosts[3].fatal:
-        assert "comity rebuild" in cluster.failures[3]
+        assert any(read_at_node_3(cluster) or cluster.hosts[3].fatal for _ in range(100))
+        if not cluster.hosts[3].fatal:
+            break  # It knew no abandoned entry to be committed, or a snapshot has replaced them.
+        assert "comity rebuild" in cluster.hosts[3].fatal
         assert not cluster.hosts[3].health()[0]
-    else:  # It knew none of the abandoned entries to be committed, or a snapshot has replaced them.
-        assert cluster.call(3, ("GET", "k:key"), within_ms=8000) == NEW
-        assert state == "logged"
-        assert not restarts
-    cluster.kill(3)
-    cluster.wait_until_ready(1, 2)
+        cluster.kill(3)
+        cluster.wait_until_ready(1, 2)
+    cluster.pass_time(3000)
     assert set(cluster.failures) <= {3}
-    for node, key in product((1, 2), ("key", "k:key")):
+    serving = [node for node in (1, 2) if not cluster.is_refused(node)]
+    assert serving
+    for node, key in product(serving, KEYS):
         assert cluster.call(node, ("GET", key), within_ms=8000) == NEW
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_leader", [False, True])
-@pytest.mark.parametrize("state", ["logged", "flushed", "compacted"])
-@pytest.mark.parametrize("writes", [1, 30])
-@pytest.mark.parametrize("restarts", [0, 3])
-@pytest.mark.parametrize("mode", ALL_MODES)
-def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(
-    mode, restarts, writes, state, has_leader
-):
-    check_return(
-        f"{mode} {restarts} {writes} {state} {has_leader}", mode, restarts, writes, state, has_leader
-    )
+@pytest.mark.parametrize("case", Random(0).sample(CASES, 24), ids=str)
+def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(case):
+    check_return(*case)

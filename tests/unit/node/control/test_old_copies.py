@@ -33,6 +33,21 @@ def with_old_node_3(**options):
     return cluster, current
 
 
+def test_refused_copy_hangs_up_on_a_client_that_would_wait_for_an_outage():
+    cluster = Machines()
+    assert cluster.call(1, ("CONFIG", "SET", "comity-outage", "wait"), within_ms=3000) == OK
+    cluster.write("old")
+    copy = cluster.snapshot(3)
+    cluster.write("new")
+    cluster.roll_back({3: copy})
+    cluster.pass_time(1000)
+    closed, connection = [], cluster.connect(3)
+    cluster.turned = lambda node, turn: closed.extend(turn.close if node == 3 else ())
+    cluster.send(3, connection, ("SET", "key", "lost"))
+    cluster.pass_time(100)
+    assert connection in closed
+
+
 def test_copy_of_a_running_node_is_refused_until_the_current_directory_returns():
     cluster, current = with_old_node_3()
     cluster.pass_time(1000)
