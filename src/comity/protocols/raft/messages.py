@@ -9,7 +9,7 @@ from comity.replica import Codec
 from comity.replica.logged import Entry, Natural, messages
 
 
-class RequestVote(messages.Message, frozen=True, omit_defaults=True, tag=1):
+class RequestVote(messages.Message, frozen=True, tag=1):
     """A vote request from a candidate in `term` whose log ends at (last_index, last_term)."""
 
     last_index: Natural
@@ -28,7 +28,7 @@ class VoteReply(messages.Message, frozen=True, tag=2):
     granted: bool
 
 
-class RequestPreVote(messages.Message, frozen=True, omit_defaults=True, tag=3):
+class RequestPreVote(messages.Message, frozen=True, tag=3):
     """A pre-vote request for `term`, the sender's term plus one. It changes no durable state."""
 
     last_index: Natural
@@ -67,7 +67,7 @@ class HeartbeatReply(messages.HeartbeatReply, frozen=True, tag=8):
     """Whether the follower has quiesced and expects no more heartbeats."""
 
 
-class InstallSnapshot(messages.InstallSnapshot, frozen=True, omit_defaults=True, tag=9):
+class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=9):
     """One chunk of a snapshot, from the leader of `term`."""
 
     starts: TermStarts = ()
