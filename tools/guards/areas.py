@@ -49,7 +49,7 @@ TESTS = """
     integration/*replicated_objects integration/*undo_after_changes integration/*bucket_faults
     simulation/*per_mode simulation/*generated_findings simulation/*generated_workload
     simulation/*disk_seeds simulation/*raft* simulation/*replicated* simulation/*shortcuts
-    simulation/*attachments simulation/*rollbacks
+    simulation/*attachments simulation/*rollbacks simulation/*rewinds
     unit/node/control/*drop* unit/node/control/*keyspace_replies unit/node/*cold_reads
     deployments/*restores deployments/*backup* deployments/*lives deployments/*absences
     integration/*backup_connections integration/*restore_beside* integration/*restore_destinations
