@@ -167,7 +167,7 @@ class Backlogs:
         self.bounds = driver.host.config.bounds
         self.by_number: dict[int, Backlog] = {}
         self.cut_short: set[int] = set()
-        """The closing connections whose requests were dropped, so that none of their later ones may run."""
+        """The closing connections that have lost requests. Their later input must not run either."""
         self._deliver = deliver
         self._on_change = on_change
         self._request_bytes = 0

@@ -27,7 +27,10 @@ def unread_bytes(transport: asyncio.Transport) -> int:
 
 
 class StallTimer:
-    """Calls `action` once the other end has read nothing for `timeout_s`. Nothing more may be written."""
+    """Calls `action` once the other end has read nothing for `timeout_s`.
+
+    Start it after the last write, because a later write would hide the reader's progress.
+    """
 
     def __init__(self, transport: asyncio.Transport, timeout_s: float, action: Callable[[], None]) -> None:
         self._transport = transport

@@ -144,7 +144,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._plain.close()
         elif not (is_repeated or self._protocol.eof_received()):
             self.close()
-        return True  # The plain transport is closed from here.
+        return True  # This class decides when the plain transport closes.
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stage = _Stage.CLOSED

@@ -32,6 +32,8 @@ class Input(msgspec.Struct, eq=False):
     """
     half_closed: bool = False
     """Whether the client has closed its direction of the connection, and so may be gone."""
+    is_reset: bool = False
+    """Whether the client has reset the connection, and so is certainly gone. `half_closed` is set too."""
 
 
 class Login(msgspec.Struct, eq=False):

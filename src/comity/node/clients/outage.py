@@ -69,6 +69,7 @@ class Outage:
     is_active: bool = False
     """False if no connection is affected."""
     _holds: dict[Connection, _Hold] = field(default_factory=dict)
+    _leader_found_ns: int = 0
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.OUTAGE, self._on_timer)
@@ -90,11 +91,17 @@ class Outage:
             needs_outage_errors(each) for each in request.connection.origins()
         )
 
+    def on_leader_found(self) -> None:
+        """Note that a group has a leader again. Requests that arrived earlier may have waited for it."""
+        self._leader_found_ns = self.context.now_ns
+
     def has_lost_client(self, request: ClientRequest) -> bool:
         """Return whether a request that has waited for its group must not run, because a client has left."""
         is_old = self.context.now_ns - request.arrived_ns >= HALF_CLOSED_WAIT_NS
+        has_met_outage = request.arrived_ns < self._leader_found_ns
         return self.covers(request) and any(
-            each.closed or (is_old and each.input.half_closed) for each in request.connection.origins()
+            each.closed or (is_old and each.input.half_closed) or (has_met_outage and each.input.is_reset)
+            for each in request.connection.origins()
         )
 
     def needs_recheck(self, request: ClientRequest) -> bool:

@@ -41,7 +41,7 @@ FIND_FUNCTIONS = f"""SELECT proname::text, stored.oid::bigint, prosrc,
     FROM pg_class AS tables, pg_proc AS stored, pg_roles AS owners
     WHERE tables.oid = %(table)s::oid AND pronamespace = relnamespace AND owners.oid = proowner
     AND proname = ANY (string_to_array(%(names)s, ' ')::name[])"""
-# A lost change is made again, so it waits neither for a standby nor for another creator.
+# The next lookup repeats a change that is lost, so none waits for a standby or for another creator.
 BEFORE_CREATE = (
     "SELECT set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '500', true)"
 )
@@ -151,8 +151,8 @@ class _Call(NamedTuple):
 
 
 def _checked_call(function: Function, oid: int, tables: _Tables) -> _Call:
-    """Return a call that fails unless the function's names for the tables, and those of the inline form, all
-    mean the tables that were inspected. Each transaction checks, since each may get another session.
+    """Return a call that fails unless the table names, with and without their schema, still mean the tables
+    that were inspected. Every transaction checks, because a pooler may give each one another session.
     """
     names = f"{{comity_rows,comity_spaces,{tables.schema}.comity_rows,{tables.schema}.comity_spaces}}"
     names = names.replace('"', r"\"")

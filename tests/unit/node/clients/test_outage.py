@@ -256,6 +256,39 @@ def test_cross_shard_request_is_checked_again_before_its_first_deadline(layout, 
         assert all(("no permissions" in str(each)) == (change == "revocation") for each in replies), replies
 
 
+def reset(client):
+    """Reset a client's connection, as the Redis port reports it."""
+    client_input = client.cluster.hosts[client.node].client_input
+    stays = client_input.on_reset(client.connection, False)
+    (client_input.on_last_request if stays else client_input.on_disconnect)(client.connection)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3"])
+@pytest.mark.parametrize("has_outage", [False, True])
+def test_pipeline_of_reset_client_runs_only_if_it_has_not_waited_for_a_leader(layout, has_outage):
+    cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}", deadline_s=5)
+    node, spread = cluster.elect() % 3 + 1, [f"k:{number}" for number in range(6)]
+    writes = [
+        ["INCR k:a", "PING", "INCR k:b"],
+        ["MULTI", "INCR k:c", "EXEC", "PING"],
+        [["EVAL", INCR, 1, "k:d"], "PING"],
+        ["MULTI", *(f"INCR {key}" for key in spread), "EXEC", "PING"],
+    ]
+    clients = [Client(cluster, node) for _ in writes]
+    if has_outage:
+        cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+        cluster.run(3000)
+    for client, commands in zip(clients, writes, strict=True):
+        client.send(*commands)
+    cluster.run(50 if has_outage else 0)
+    for client in clients:
+        reset(client)
+    cluster.cut.clear()
+    cluster.run(6000)
+    assert Client(cluster)("MGET k:a k:b k:c k:d k:0 k:5") == [None if has_outage else b"1"] * 6
+
+
 def test_released_client_is_recognized_by_its_request_ids():
     cluster, once = waiting_cluster(), "CLIENT ONCE 0123456789abcdef"
     reader, writer, pipelined, multi, other = (Client(cluster) for _ in range(5))
