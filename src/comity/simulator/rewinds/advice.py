@@ -77,7 +77,6 @@ class Advice:
             wipe_gateway(cluster, Fault(at_ms=0, kind=WIPE_GATEWAY, nodes=(node,)))()
             return
         process.crash("rebuild")
-        process.permanently_failed = True
         cluster.replaced_nodes.add(node)
         self._successors[node] = self._start_successor()
 

@@ -165,12 +165,12 @@ class Process:
     # -- lifecycle
 
     def boot(self) -> None:
-        """Start the process from its disk, unless it is running or has failed permanently.
+        """Start the process from its disk, unless it is running, has failed permanently or was replaced.
 
         A damaged WAL makes the node fail permanently. Raises `ViolationFound` if recovery accepts a damaged
         WAL or rejects an intact one.
         """
-        if self.host is not None or self.permanently_failed:
+        if self.host is not None or self.permanently_failed or self.number in self.environment.replaced_nodes:
             return
         self.generation += 1
         damaged = set(self.disk.damaged)
