@@ -161,7 +161,8 @@ class RewindSimulation(Simulation):
         self._catch_up(reader for each in self.feeds for reader in each.by_name().values())
         for readers in self.feeds:
             readers.check(self.final)
-        operator.observer.data()
+        operator.wait_for_rest()
+        operator.observer.data()  # It compares the replicas.
 
     def _unrest(self) -> str | None:
         progress = self._operator.observer.progress()
