@@ -2,9 +2,16 @@
 
 from itertools import product
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from tests.support.restored_machines import MODES, OK, RestoredMachines
+
+from comity.node.control.old_copies import OldCopies
+from comity.protocols.raft.committed_terms import CommittedTerms
+from comity.protocols.raft.follower import RaftFollower
+from comity.protocols.raft.leader import RaftLeader
+from comity.replica.logged import DurableLog
 
 ALL_MODES = {"raft": ("raft",), **{mode: MODES[mode] for mode in ("chain", "sync", "async")}}
 NEW, NONE = b"$3\r\nnew\r\n", b"$-1\r\n"
@@ -107,3 +114,20 @@ def check_return(mode, history, writes, state, has_leader):
 @pytest.mark.parametrize("case", Random(0).sample(CASES, 24), ids=str)
 def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(case):
     check_return(*case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "rule", "case"),
+    [
+        (CommittedTerms, "are_missing_from", ("raft", "restarts", 30, "compacted", False)),
+        (OldCopies, "_knows_two_histories", ("raft", "restarts", 30, "compacted", False)),
+        (DurableLog, "check_compacted", ("raft", "both", 1, "compacted", False)),
+        (RaftFollower, "may_read_at", ("chain", "restarts", 1, "compacted", True)),
+        (RaftLeader, "keep_probing", ("chain", "restarts", 1, "compacted", True)),
+    ],
+)
+def test_return_goes_wrong_without_each_rule(owner, rule, case):
+    check_return(*case)
+    with patch.object(owner, rule, return_value=rule == "may_read_at"), pytest.raises(AssertionError):
+        check_return(*case)
