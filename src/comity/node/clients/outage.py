@@ -91,17 +91,27 @@ class Outage:
             needs_outage_errors(each) for each in request.connection.origins()
         )
 
-    def on_leader_found(self) -> None:
-        """Note that a group has a leader again. Requests that arrived earlier may have waited for it."""
+    def on_leader_found(self, in_line: Sequence[tuple[Connection, int]]) -> None:
+        """Note that a group has a leader again. Requests that arrived earlier may have waited for it.
+
+        The clients `in_line`, each with its arrival time, have waited too, but have no request yet. Those
+        that have left are dropped here.
+        """
         self._leader_found_ns = self.context.now_ns
+        for connection, arrived_ns in in_line if self._is_enabled else ():
+            if self._has_left(connection, arrived_ns) and not needs_outage_errors(connection):
+                self._hang_up(connection)
+
+    def _has_left(self, connection: Connection, arrived_ns: int) -> bool:
+        """Return whether a client counts as gone, for a command that has waited since `arrived_ns`."""
+        if connection.closed or (connection.input.is_reset and arrived_ns < self._leader_found_ns):
+            return True
+        return connection.input.half_closed and self.context.now_ns - arrived_ns >= HALF_CLOSED_WAIT_NS
 
     def has_lost_client(self, request: ClientRequest) -> bool:
         """Return whether a request that has waited for its group must not run, because a client has left."""
-        is_old = self.context.now_ns - request.arrived_ns >= HALF_CLOSED_WAIT_NS
-        has_met_outage = request.arrived_ns < self._leader_found_ns
         return self.covers(request) and any(
-            each.closed or (is_old and each.input.half_closed) or (has_met_outage and each.input.is_reset)
-            for each in request.connection.origins()
+            self._has_left(each, request.arrived_ns) for each in request.connection.origins()
         )
 
     def needs_recheck(self, request: ClientRequest) -> bool:

@@ -102,6 +102,11 @@ class Pacing:
             self._timer.advance(self._context.now_ns + SWEEP_INTERVAL_NS)
         return 0
 
+    def clients_in_line(self) -> list[tuple[Connection, int]]:
+        """Return the open connections that wait for any window, each with the time when it began to wait."""
+        places = (place for line in self._window_lines.values() for place in line)
+        return [(connection, since_ns) for connection, _, since_ns in places if not connection.closed]
+
     def _add_window(self, group_key: int) -> AdmissionWindow:
         """Create a group's window. Those without a measurement share one initial size, as they do the CPU."""
         window = self.windows[group_key] = AdmissionWindow(self._context.bounds.batch_commands)

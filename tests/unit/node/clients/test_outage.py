@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 
+from comity.node.clients.waits import IN_LINE
 from comity.node.runtime.config import NodeLimits
 from comity.units import SECOND_NS
 from comity.version import ASK_FOR_ERRORS
@@ -287,6 +288,31 @@ def test_pipeline_of_reset_client_runs_only_if_it_has_not_waited_for_a_leader(la
     cluster.cut.clear()
     cluster.run(6000)
     assert Client(cluster)("MGET k:a k:b k:c k:d k:0 k:5") == [None if has_outage else b"1"] * 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["stay", "half-close", "reset"])
+def test_client_that_leaves_while_in_line_for_a_leaderless_group_runs_nothing(ending):
+    cluster = waiting_cluster(deadline_s=5)
+    node = cluster.elect() % 3 + 1
+    host, late = cluster.hosts[node], Client(cluster, node)
+    loaders = [Client(cluster, node) for _ in range(8)]
+    cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+    cluster.run(3000)
+    for loader in loaders:
+        loader.send(*["INCR other"] * 1000)
+        cluster.run(10)
+    late.send(*["INCR late"] * 10)
+    cluster.run(700 if ending == "half-close" else 50)
+    assert host.clients.connections[late.connection].waits & IN_LINE
+    if ending == "reset":
+        reset(late)
+    elif ending == "half-close":
+        assert host.client_input.on_half_close(late.connection, False)
+        host.client_input.on_last_request(late.connection)
+    cluster.cut.clear()
+    cluster.run(3000)
+    assert Client(cluster)("MGET other late") == [b"8000", b"10" if ending == "stay" else None]
 
 
 def test_released_client_is_recognized_by_its_request_ids():
