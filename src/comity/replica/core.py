@@ -48,6 +48,10 @@ def _allowed() -> bool:
     return True
 
 
+def _forbidden() -> bool:
+    return False
+
+
 def _no_extension() -> int:
     return 0
 
@@ -110,7 +114,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     may_offer_ballots: Callable[[], bool] = _allowed
     may_be_old_copy: bool = False
     has_current_views: Callable[[], bool] = _allowed
-    may_record_terms: Callable[[], bool] = bool
+    may_record_terms: Callable[[], bool] = _forbidden
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

@@ -233,7 +233,7 @@ class OldCopies:
                 self._accept(each)
 
     def _knows_two_histories(self) -> bool:
-        """Return whether the copies have gone on without a node, whose records then mean nothing."""
+        """Return whether the copies have served without the newest node, whose refusals are then void."""
         since_ns = self._context.now_ns - EVIDENCE_NS
         cores = (group.core for group in self._peers.router.log_replicas())
         return bool(self._contradiction) or any(

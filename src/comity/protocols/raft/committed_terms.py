@@ -19,7 +19,7 @@ MAX_TERMS = 128
 """How many terms are remembered. Histories that parted before those are compared by their logs alone."""
 
 
-def _excludes(starts: TermStarts, index: int, term: int) -> bool:
+def _has_other_term(starts: TermStarts, index: int, term: int) -> bool:
     """Return True if the log that `starts` describes is known to have another term at `index`."""
     position = bisect_right(starts, index, key=lambda start: start[0])
     return position > 0 and starts[position - 1][1] != term
@@ -31,19 +31,19 @@ class CommittedTerms:
     def __init__(self, log: DurableLog, recovered: TermStarts, is_active: Callable[[], bool]) -> None:
         self._log, self._is_active = log, is_active
         self._starts: TermStarts = ()
-        self.latest = 0
+        self.latest_term = 0
         """The latest term in which an entry is recorded as committed."""
         self._replace(recovered)
 
     def _replace(self, starts: TermStarts) -> None:
         self._starts = starts[-MAX_TERMS:]
         if starts:
-            self._log.recorded_commit, self.latest = starts[-1]
+            self._log.recorded_commit, self.latest_term = starts[-1]
 
-    def _through(self, last: int) -> TermStarts:
+    def _starts_up_to(self, last: int) -> TermStarts:
         """Return the recorded starts, continued with those in the log up to the index `last`."""
-        log, starts, term = self._log, list(self._starts), self.latest
-        if log.base_term > term:  # Unknown terms may lie in between.
+        log, starts, term = self._log, list(self._starts), self.latest_term
+        if log.base_term > term:  # Compaction may have hidden terms, and the list must have no gap.
             starts, term = [(log.base, log.base_term)], log.base_term
         while (index := log.last_at_or_below(last, term) + 1) <= last:
             term = log.term(index)
@@ -53,12 +53,12 @@ class CommittedTerms:
     def record(self) -> None:
         """Write the terms that have been committed since the last call to the WAL."""
         log = self._log
-        if log.term(log.commit) > self.latest and self._is_active():
-            self._replace(self._through(log.commit))
+        if log.term(log.commit) > self.latest_term and self._is_active():
+            self._replace(self._starts_up_to(log.commit))
             log.disk.write(term_starts_record(self._starts))
 
     def adopt(self, starts: TermStarts) -> None:
-        """Take over the leader's list, as far as the snapshot that has just been installed."""
+        """Take over the leader's list, up to the index of the snapshot that has just been installed."""
         if committed := tuple(start for start in starts if start[0] <= self._log.commit):
             self._replace(committed)
             self._log.disk.write(term_starts_record(self._starts))
@@ -69,10 +69,10 @@ class CommittedTerms:
 
     def of_whole_log(self) -> TermStarts:
         """Return the starts of the terms for a peer, including those that are not committed yet."""
-        return self._through(self._log.last) if self._is_active() else ()
+        return self._starts_up_to(self._log.last) if self._is_active() else ()
 
     def are_missing_from(self, starts: TermStarts) -> bool:
         """Return True if a peer's `of_whole_log` shows that it lacks an entry that is committed here."""
         log = self._log
         known = [*self._starts[-1:], (log.commit, log.term(log.commit))]
-        return any(_excludes(starts, index, term) for index, term in known)
+        return any(_has_other_term(starts, index, term) for index, term in known)

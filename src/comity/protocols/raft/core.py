@@ -164,7 +164,7 @@ class RaftCore(LoggedCore):
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
-        if self.committed_terms.latest != self.elections.term:
+        if self.committed_terms.latest_term != self.elections.term:
             self.committed_terms.record()
         if self.elections.role is LEADER:
             if self.followers.has_pending_sends:

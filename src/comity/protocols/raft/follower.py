@@ -84,9 +84,10 @@ class RaftFollower:
             self.disk.send(sender, HeartbeatReply(message.term, message.round, self.log.matched, quiet))
 
     def may_read_at(self, index: int) -> bool:
-        """Return False if the leader's read index, whose entry is of its term, conflicts with our log.
+        """Return False if the leader's read index shows that it has another history.
 
-        The reply can arrive before the Append that shows the contradiction.
+        The entry at a read index always has the leader's term. The index can arrive before the Append that
+        shows the contradiction.
         """
         return not self.log.conflicts_with(index, self.elections.term)
 

@@ -89,7 +89,7 @@ class DurableLog(Log):
         return index < self.base or self.term(index) == term
 
     def conflicts_with(self, index: int, term: int) -> bool:
-        """Return True if no log with an entry of `term` at `index` can have all that is committed here."""
+        """Return True if a log that has `term` at `index` must lack an entry that is committed here."""
         if index < self.base:
             return term > self.base_term
         return term != self.term(index) if index <= self.commit else term < self.term(self.commit)
@@ -101,7 +101,7 @@ class DurableLog(Log):
             raise self.disk.history.contradicted(what)
 
     def check_compacted(self, message: Append) -> None:
-        """Like `check_entry`, for the part of an Append that `holds` and `take_over` take on trust."""
+        """Like `check_entry`, for the part of an Append that is compacted here, which `holds` skips."""
         compacted = message.entries[: self.base - message.previous_index]
         term = compacted[-1].term if compacted else message.previous_term
         self.check_entry(message.previous_index + len(compacted), term)
