@@ -221,7 +221,7 @@ _REJECTION_PHRASE = re.compile("|".join(map(re.escape, phrases.REJECTIONS)).enco
 
 
 def after_writes(error: bytes, has_written: bool = True) -> bytes:
-    """Reword a script's error if a client would take it for a node's rejection, and run the script again."""
+    """Reword a script's error if a client would repeat the script for it, as for a node's rejection."""
     if not _REJECTION_PHRASE.search(error):
         return error
     text = error.decode(errors="replace")

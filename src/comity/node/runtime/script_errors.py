@@ -35,23 +35,24 @@ class ScriptFailure(bytes):
         return not self == other
 
     def startswith(self, prefix: bytes | tuple[bytes, ...], /) -> bool:  # type: ignore[override]
-        """Admit only to being an error."""
+        """Match only the `-` that begins every error, and no error code."""
         return b"-".startswith(prefix)
 
 
 def own_reply(reply: bytes, has_written: bool, may_reach_old_node: bool) -> bytes:
     """Return a script's reply in a form that neither a node nor a client takes for a rejection.
 
-    A node before format 16 goes by the text. It would repeat one error that clients accept.
+    A node before format 16 goes by the text, and repeats a script for an error that begins like that of an
+    unavailable backend. So that error is reworded if it `may_reach_old_node`.
     """
     if may_reach_old_node and reply.startswith(BACKEND_DOWN_PREFIX):
         return ScriptFailure(attributed_to_script(reply, has_written))
     if reply[:1] == b"-":
         return ScriptFailure(after_writes(reply, has_written))
-    return map_errors(partial(_if_loading, has_written), reply)
+    return map_errors(partial(_reword_if_loading, has_written), reply)
 
 
-def _if_loading(has_written: bool, error: bytes) -> bytes:
+def _reword_if_loading(has_written: bool, error: bytes) -> bytes:
     return after_writes(error, has_written) if error.startswith(b"-LOADING ") else error
 
 

@@ -17,6 +17,7 @@ from tests.support.tracking_caches import (
 )
 
 from comity.formats.versions import SUPPORTED
+from comity.protocols.engine.contract import Rejected
 from comity.simulator.runtime.external_backend import ABILITIES, ETCD, POSTGRESQL
 
 pytestmark = pytest.mark.slow
@@ -117,6 +118,29 @@ def test_no_cache_stays_stale_after_a_restore(shape):
         undone += value != before
         assert {cache.outcome(value) for cache in caches} == {FRESH}
     assert undone >= 3
+
+
+@pytest.mark.parametrize("read_only_ms", [0, 7000])
+def test_cache_notices_a_restore_while_the_backend_rejects_writes(read_only_ms):
+    world = Processes(POSTGRESQL, 1)
+    line = Line(world, world.here)
+    cache = Cache(world, Cell("BCAST", 3, "none"), line)
+    assert line(f"SET {KEY} old") == b"OK"
+    world.run(NOTICE_MS)
+    restore = dump(world)
+    assert line(f"SET {KEY} new") == b"OK"
+    cache.fill()
+
+    def reject(*_):
+        raise Rejected("cannot write in a read-only transaction")
+
+    world.engine.write = world.engine.commit = reject
+    world.run(read_only_ms)
+    cache.poll()
+    assert cache.copy == [b"new"]
+    restore()
+    world.run(NOTICE_MS)
+    assert cache.outcome(b"old") == FRESH
 
 
 @pytest.mark.parametrize("shape", WORLDS)

@@ -1,8 +1,8 @@
 """The rows of a group in an external backend. The first byte of a row's key is its area.
 
     d                        the description, from format 13 on; see `keyspaces.backends.descriptions`
-    i  xxh3_64(key)          a WATCH of a missing key; deleting the key deletes this row. Also the marks of
-                             `restore_check`
+    i  xxh3_64(key)          a WATCH of a missing key; deleting the key deletes this row. The counters of
+                             `restore_check` are here too, under random keys
     j  xxh3_64 + client ID   the stored replies of a CLIENT ONCE client
     k  xxh3_64 + key         a key's value, in the form of `store.leaderless.registers`
     m  xxh3_64 + key         a key that has changed during a migration

@@ -8,12 +8,14 @@ So while there are such clients, a replica makes a *round* every second in which
 3. It reads the keys that it has used since the last round again, and reports those that differ. That covers a
    restore before step 2 which has kept the previous mark.
 
-An idle replica only reads its mark. The mark has the form of a WATCH's row, so every release expires it.
+If step 2 fails, as on a read-only or full backend, the next round reads the same keys again. An idle replica
+only reads its mark. The mark has the form of a WATCH's row, so every release expires it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 
 from xxhash import xxh3_64_intdigest
@@ -22,7 +24,7 @@ from comity.node.groups.external.background import is_resting
 from comity.node.groups.external.layout import watch_place
 from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, Row, Space
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Row, Space
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
 from comity.store.leaderless.registers import client_data, encode_register, expires_ms
@@ -56,7 +58,7 @@ class RestoreCheck:
         self._counter = 0
         """The highest value that the mark has had."""
         self._is_marked = False
-        """Whether the backend must have that value."""
+        """Whether the mark was written with that value, so that a lower one means a restore."""
         self._has_used_keys = self._is_in_round = False
         self._seen: dict[bytes, int] = {}
         """The digest of each row that was used since the last round, by row key."""
@@ -123,30 +125,39 @@ class RestoreCheck:
             self._watches.abort_all()
             self._report(None)
         is_old = self._is_marked and expires_ms(mark.value) < now_ms + MARK_LIFETIME_MS // 2
-        if self.core.write_error or not (self._has_used_keys or is_old):
+        if not (self._has_used_keys or is_old):
             self._end_round()
             return
         counter = max(counter, self._counter) + 1
-        mark = mark._replace(value=encode_register(counter.to_bytes(8), now_ms, now_ms + MARK_LIFETIME_MS))
-        space, rows = self.core.space, [mark._replace(expires_ms=now_ms + MARK_LIFETIME_MS)]
+        space, end_ms = self.core.space, now_ms + MARK_LIFETIME_MS
+        mark = mark._replace(value=encode_register(counter.to_bytes(8), now_ms, end_ms), expires_ms=end_ms)
         checked, size_bytes = self._seen, self._seen_bytes
         self._checked, self._seen, self._seen_bytes, self._has_used_keys = checked, {}, 0, False
         self.core.ask(
-            partial(_mark_and_read, space, rows, list(checked)),
+            partial(_mark_and_read, space, None if self.core.write_error else mark, list(checked)),
             partial(self._on_checked, counter, size_bytes),
-            lambda _: self._on_checked(counter, size_bytes, None),
+            lambda _: self._on_check_failed(size_bytes),
         )
 
-    def _on_checked(self, counter: int, size_bytes: int, digests: Mapping[bytes, int] | None) -> None:
+    def _on_checked(self, counter: int, size_bytes: int, result: tuple[bool, dict[bytes, int]]) -> None:
+        has_written_mark, digests = result
         checked, self._checked = self._checked, {}
-        if digests is None:
-            self._has_used_keys = True
-            self._add(checked)
-            self._seen_bytes = max(self._seen_bytes, size_bytes)  # Keys may have been left out.
-        else:
+        is_complete = size_bytes <= MAX_SEEN_BYTES
+        if has_written_mark:
             self._counter, self._is_marked = counter, True
-            changed = [place[PLACE_BYTES:] for place, digest in checked.items() if digest != digests[place]]
-            self._report(None if size_bytes > MAX_SEEN_BYTES else changed)
+        else:  # The previous mark does not cover these keys, so those that stay cached are read again.
+            self._has_used_keys = True
+            if is_complete:
+                self._add({place: digest for place, digest in checked.items() if digest == digests[place]})
+        changed = [place[PLACE_BYTES:] for place, digest in checked.items() if digest != digests[place]]
+        self._report(changed if is_complete else None)
+        self._end_round()
+
+    def _on_check_failed(self, size_bytes: int) -> None:
+        checked, self._checked = self._checked, {}
+        self._has_used_keys = True
+        self._add(checked)
+        self._seen_bytes = max(self._seen_bytes, size_bytes)  # Keys may have been left out.
         self._end_round()
 
     def _end_round(self, _: object = None) -> None:
@@ -161,13 +172,15 @@ def _digest_of(row: Row) -> int:
 
 
 def _mark_and_read(
-    space: Space, mark: list[Row], places: list[bytes], engine: Engine
-) -> dict[bytes, int] | None:
-    """Write the mark, and then return the digest of each row. Return None if the mark has changed."""
-    if not all(engine.write(space, mark)):
-        return None
+    space: Space, mark: Row | None, places: list[bytes], engine: Engine
+) -> tuple[bool, dict[bytes, int]]:
+    """Try to write the mark, and then read the rows. Return whether it was written, and each row's digest."""
+    has_written_mark = False
+    if mark is not None:
+        with suppress(EngineError):
+            has_written_mark = all(engine.write(space, [mark]))
     digests: dict[bytes, int] = {}
     while (done := len(digests)) < len(places):
         rows = engine.read(space, places[done : done + engine.abilities.keys_at_once])
         digests.update({row.place: _digest_of(row) for row in rows})
-    return digests
+    return has_written_mark, digests

@@ -59,17 +59,19 @@ class WatchedKeys:
         self._room = MIN_PRUNED_ENTRIES + sum(map(len, self._watchers.values()))
 
     def on_read(self, rows: Mapping[bytes, Row], count: int) -> None:
-        """Abort the watches that rows contradict. Their read has begun after `count` WATCH commands."""
+        """Abort the watches whose keys have another version in `rows`.
+
+        `count` is the value of `self.count` when the read began. A later WATCH may have seen newer rows.
+        """
         for place in filter(self._watchers.__contains__, rows if self._watchers else ()):
-            watchers, current = (
-                self._watchers[place],
-                (None, rows[place].version, content_version(rows[place])),
-            )
+            watchers, row = self._watchers[place], rows[place]
+            current = (row.version, content_version(row))
             for connection, since in list(watchers.items()):
                 version = self._version_of(connection, place)
-                if has_changed := since <= count and version not in current:
+                if version is None:  # The watch has ended.
+                    del watchers[connection]
+                elif since <= count and version not in current:
                     connection.multi.abort_watches()
-                if has_changed or version is None:
                     del watchers[connection]
 
     def abort_all(self) -> None:
