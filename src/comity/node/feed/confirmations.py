@@ -8,7 +8,7 @@ from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
 from comity.store.feed.records import NEWEST, read_command
 
-_Waiters = list[Callable[[bool], None]]
+_Waiters = list[Callable[[bytes], None]]
 
 
 class Confirmations:
@@ -21,15 +21,15 @@ class Confirmations:
     def __init__(self) -> None:
         self._pending: dict[tuple[LogReplicaBase, int], _Waiters] = {}
 
-    def request(self, replica: LogReplicaBase, now_ns: int, done: Callable[[bool], None]) -> None:
-        """Pass `done` whether the replica could serve a linearizable read."""
+    def request(self, replica: LogReplicaBase, now_ns: int, done: Callable[[bytes], None]) -> None:
+        """Pass `done` the error of a linearizable read of the replica, or b"" if it succeeds."""
         if (key := (replica, now_ns)) in self._pending:
             self._pending[key].append(done)
             return
 
         def on_replies(found: list[bytes]) -> None:
             for waiter in self._pending.pop(key):
-                waiter(found[0][:1] == b"$")
+                waiter(b"" if found[0][:1] == b"$" else found[0])
 
         self._pending[key] = [done]
         submit_or_fail(replica, [read_command(NEWEST, b"", 1)], on_replies)

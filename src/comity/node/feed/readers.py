@@ -97,8 +97,12 @@ class Reader:
     skips_retired: bool = False
     """Whether the cursor 0 begins with the current shards."""
     unblock_reply: bytes = b""
-    confirmed: dict[int, bool] = field(default_factory=dict)
-    """By group ID, whether the confirmation of the local replica has succeeded."""
+    confirmed: set[int] = field(default_factory=set)
+    """The groups whose local replicas have been confirmed."""
+    confirmation_errors: dict[int, bytes] = field(default_factory=dict)
+    """By group ID, why a confirmation has failed. The next read takes that as the group's result, instead of
+    waiting for the same error again.
+    """
 
 
 @dataclass(eq=False)
@@ -176,6 +180,7 @@ class FeedReaders(Commands):
             number: group
             for number in numbers
             if number not in reader.confirmed
+            and number not in reader.confirmation_errors
             and isinstance(group := self.router.serving_handle(number), LogReplicaBase)
             and self.admission.rejection(group, write=False) is None
         }
@@ -184,8 +189,11 @@ class FeedReaders(Commands):
         """Make the next attempt once these replicas have answered."""
         awaited = set(replicas)
 
-        def on_answer(number: int, is_confirmed: bool) -> None:
-            reader.confirmed[number] = is_confirmed
+        def on_answer(number: int, error: bytes) -> None:
+            if error:
+                reader.confirmation_errors[number] = error
+            else:
+                reader.confirmed.add(number)
             awaited.remove(number)
             if not awaited:
                 self._attempt(reader)
@@ -204,7 +212,7 @@ class FeedReaders(Commands):
             group = self.router.serving_handle(number)
             if (
                 not isinstance(group, LogReplicaBase)
-                or not reader.confirmed.get(number)
+                or number not in reader.confirmed
                 or group.installing_snapshot
                 or view.is_retired(number)
                 or self.admission.rejection(group, write=False) is not None
@@ -323,9 +331,10 @@ class FeedReaders(Commands):
                 self._schedule(reader, self.context.now_ns)
 
         for number, position in positions.items():
-            may_be_old = reader.confirmed.get(number, False) and not (
-                reader.is_exact or view.is_retired(number)
-            )
+            if error := reader.confirmation_errors.pop(number, b""):
+                on_result(number, error)
+                continue
+            may_be_old = number in reader.confirmed and not (reader.is_exact or view.is_retired(number))
             command = read_command(position, query.prefix, count)
             self._read_group(number, command, may_be_old, partial(on_result, number))
 

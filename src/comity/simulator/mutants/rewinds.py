@@ -15,8 +15,8 @@ NO_FALSE_REPLY = "a node that remembers an abandoned history gives no false repl
 NO_SILENT_GAP = "a cursor from an abandoned history is rejected"
 
 
-def confirm_at_once(_: Confirmations, __: object, ___: int, done: Callable[[bool], None]) -> None:
-    done(True)
+def confirm_at_once(_: Confirmations, __: object, ___: int, done: Callable[[bytes], None]) -> None:
+    done(b"")
 
 
 def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:

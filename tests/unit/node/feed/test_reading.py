@@ -175,6 +175,16 @@ def test_node_that_is_cut_off_fails_instead_of_reporting_no_changes(options):
     assert consumer.receive(within_ms=30_000).startswith("CLUSTERDOWN")
 
 
+@pytest.mark.slow
+def test_read_without_a_quorum_fails_after_one_request_timeout():
+    cluster, _ = cluster_with_feed()
+    consumer, context = Consumer(cluster, node=3), cluster.hosts[3].context
+    cluster.cut = {(3, 1), (3, 2), (1, 3), (2, 3)}
+    sent_ns = context.now_ns
+    assert consumer.read().startswith("CLUSTERDOWN")
+    assert context.now_ns - sent_ns < 1.5 * context.request_timeout_ns
+
+
 def test_lagging_node_accepts_a_newer_cursor():
     cluster = started()
     leader = cluster.elect()
