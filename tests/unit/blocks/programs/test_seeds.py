@@ -23,7 +23,7 @@ def report_in(text):
 
 
 def test_guides_failure_repeats_by_its_command_in_a_new_process(pytester):
-    pytester.makepyfile(test_count=PROGRAMS[1])
+    pytester.makepyfile(test_count=PROGRAMS[2])
     result = pytester.runpytest_inprocess(*OPTIONS)
     result.assert_outcomes(failed=1)
     result.stdout.fnmatch_lines(["*lose a reply from node1 to count_to_100-1*", "*second run*was the same*"])
