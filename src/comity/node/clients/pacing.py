@@ -102,9 +102,9 @@ class Pacing:
             self._timer.advance(self._context.now_ns + SWEEP_INTERVAL_NS)
         return 0
 
-    def clients_in_line(self) -> list[tuple[Connection, int]]:
-        """Return the open connections that wait for any window, each with the time when it began to wait."""
-        places = (place for line in self._window_lines.values() for place in line)
+    def clients_in_line(self, group_key: int) -> list[tuple[Connection, int]]:
+        """Return the open connections in a group's line, each with the time when it began to wait."""
+        places = self._window_lines.get(self.windows[group_key], ()) if group_key in self.windows else ()
         return [(connection, since_ns) for connection, _, since_ns in places if not connection.closed]
 
     def _add_window(self, group_key: int) -> AdmissionWindow:

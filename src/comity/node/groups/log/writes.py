@@ -167,7 +167,7 @@ class WritePipeline:
         self.resend_ns = NEVER
         self.resend_all()
         if self.replica.leader:
-            self.clients.outage.on_leader_found(self.clients.pacing.clients_in_line())
+            self.clients.outage.on_leader_found(self.clients.pacing.clients_in_line(self.replica.key))
             self._give_back(self.clients.outage.needs_recheck)
 
     def _give_back(self, is_chosen: Callable[[ClientRequest], bool]) -> None:
