@@ -116,7 +116,7 @@ def message_text(message: Any) -> str:
         entries = ", ".join(entry_text(entry) for entry in message.entries)
         previous = f"{message.previous_index} ({message.previous_term})"
         return f"{name} of {message.term} after {previous}, commit {message.commit}: [{entries}]"
-    hidden = {"members", "data", "number"}
+    hidden = {"members", "data", "number", "starts"}
     fields = [
         f"{field} {getattr(message, field)}" for field in message.__struct_fields__ if field not in hidden
     ]

@@ -4,7 +4,7 @@ This layer executes no commands. Requests enter through `comity.node.dispatch.cl
 
 Start with `connection.py`, which owns one client's requests, and `manager.py`, which has all connections.
 
-    A connection           connection, manager, client_state, waits, ids, multi, forks, plain
+    A connection           connection, manager, client_state, waits, ids, multi, watched_keys, forks, plain
     A request              request, command_info, session, ticket, late_requests
     Replies                delivery, plain_replies, held_output, wording
     Waiting and retrying   parked, requeueing, pipeline_order, pause

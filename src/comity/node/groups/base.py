@@ -28,9 +28,9 @@ from comity.keyspaces.options import (
     is_log_replicated,
 )
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
+from comity.node.clients.watched_keys import WatchedKeys
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
 from comity.node.runtime.messages.core import NO_BACKEND_TROUBLE, BackendTrouble
@@ -283,8 +283,11 @@ class GroupHandle:
         """Return the approximate size of a key in bytes, or 0 if this node does not know it."""
         return 0
 
-    def on_watched(self, connection: Connection, keys: list[bytes]) -> None:
-        """Note that a client of this node has begun to watch keys of the group."""
+    def on_watch(self) -> WatchedKeys | None:
+        """Note that a client of this node begins to watch keys. Return where to record them, if the group's
+        versions can repeat.
+        """
+        return None
 
     @property
     def observes_changes(self) -> bool:

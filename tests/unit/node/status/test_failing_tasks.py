@@ -49,7 +49,7 @@ ABOUT_NO_TASK = (
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
     *("messages need transactions", "quota is unknown"),
     # Work that is done
-    *("file restored", "siblings dropped", "torn end of the log cut"),
+    *("backend went back", "file restored", "siblings dropped", "torn end of the log cut"),
     "kept log is unreadable",  # The segment is given up, and a snapshot replaces it.
     "replica outdated",  # The controller removes it, and it catches up as a joining replica.
 )

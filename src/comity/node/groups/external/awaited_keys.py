@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
+from comity.node.clients.watched_keys import content_version
 from comity.node.groups.external.headers import read_versions
-from comity.node.groups.external.watched_keys import content_version
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (

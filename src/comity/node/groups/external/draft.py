@@ -21,9 +21,9 @@ from xxhash import xxh3_64_digest
 
 from comity.formats import resp
 from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
+from comity.node.clients.watched_keys import content_version
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import ALL_VALUES, CLIENTS, DIVIDED, node_place, watch_place
-from comity.node.groups.external.watched_keys import content_version
 from comity.protocols.engine import contract
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, place_of
 from comity.protocols.engine.execution import Snapshot

@@ -14,6 +14,7 @@ from comity.formats.versions import (
     WITH_PAUSE_REQUESTS,
     WITH_ROW_CACHE,
 )
+from comity.node.clients.watched_keys import WatchedKeys
 from comity.node.groups.external.draft import Draft, Surroundings
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.layout import (
@@ -27,7 +28,6 @@ from comity.node.groups.external.layout import (
     watch_place,
 )
 from comity.node.groups.external.row_cache import CachedSnapshot, RowCache
-from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.batches import Command
 from comity.protocols.engine.contract import (

@@ -14,9 +14,9 @@ from comity.formats.versions import REQUIRES_FINALIZE, WITH_BACKEND_NOTICES, WIT
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.command_support import needs_transaction
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.watched_keys import WatchedKeys
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.awaited_keys import AwaitedKeys
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
@@ -29,7 +29,6 @@ from comity.node.groups.external.health import HealthCheck
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.restore_check import RestoreCheck
 from comity.node.groups.external.scan import ExternalScan
-from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.groups.keyed.replica import KeyedReplica, rejection_reply
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.groups.peers import Peers
@@ -147,9 +146,9 @@ class ExternalGroup(KeyedReplica):
 
     # -- restores
 
-    def on_watched(self, connection: Connection, keys: list[bytes]) -> None:
-        self.watches.add(connection, keys)
+    def on_watch(self) -> WatchedKeys:
         self.restores.on_keys_used()
+        return self.watches
 
     def _has_caches(self) -> bool:
         return self.reports.are_wanted or self.watcher.reliable

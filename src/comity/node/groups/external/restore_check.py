@@ -20,9 +20,9 @@ from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
+from comity.node.clients.watched_keys import WatchedKeys
 from comity.node.groups.external.background import is_resting
 from comity.node.groups.external.layout import watch_place
-from comity.node.groups.external.watched_keys import WatchedKeys
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Row, Space
 from comity.protocols.engine.core import EngineCore

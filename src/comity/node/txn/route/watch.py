@@ -147,7 +147,8 @@ class WatchCommands(Stage):
 
 def _add(connection: Connection, group: GroupHandle, keys: list[bytes], replies: list[bytes]) -> None:
     connection.multi.add_watches(group.number, keys, decode_versions_reply(replies[0]))
-    group.on_watched(connection, keys)
+    if (watches := group.on_watch()) is not None:
+        watches.add(connection, keys)
 
 
 def _on_reply(connection: Connection, group: GroupHandle, keys: list[bytes], reply: bytes) -> bytes:
