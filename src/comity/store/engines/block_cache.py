@@ -47,9 +47,13 @@ class BlockCache:
 
     def open_tables(self, database: Rdict, limit: int) -> None:
         """Open up to `limit` tables and count them. RocksDB would open them later, at their first read."""
-        iterator = database.iter(bulk_read_options())
-        for table in database.live_files()[: min(limit, MAX_TABLES_AT_START)]:
-            iterator.seek(table["start_key"] or b"")
+        tables = database.live_files()[: min(limit, MAX_TABLES_AT_START)]
+        for first in {table["start_key"] or b"" for table in tables}:
+            # Without an end, the seek would cross all deleted records that follow.
+            options, end = bulk_read_options(), first + b"\0"
+            options.set_iterate_lower_bound(first)
+            options.set_iterate_upper_bound(end)
+            database.iter(options).seek(first)
         self.rebalance(database)
 
     def clear(self) -> None:

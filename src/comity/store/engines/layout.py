@@ -153,6 +153,11 @@ def keys_range(prefix: bytes) -> tuple[bytes, bytes]:
     return family_prefix(prefix, FAMILY_CELLS), family_prefix(prefix, FAMILY_EXPIRY + 1)
 
 
+def spans_families(start: bytes, end: bytes) -> bool:
+    """Return whether the engine key range [start, end) reaches beyond one key family."""
+    return start[: PREFIX_BYTES + 1] != end[: PREFIX_BYTES + 1]
+
+
 def prefix_end(prefix: bytes) -> bytes:
     """Return the exclusive upper bound of the keys that start with `prefix`, whose last byte must be below
     255.

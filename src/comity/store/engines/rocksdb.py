@@ -16,7 +16,8 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from functools import partial
+from itertools import chain, islice, starmap
 from pathlib import Path
 from typing import cast
 
@@ -44,8 +45,10 @@ from comity.store.engines.compaction import (
     background_errors,
     has_backlog,
 )
+from comity.store.engines.layout import spans_families
 from comity.store.engines.manifest import Mark, advance_mark, verify_before_opening
 from comity.store.engines.table_files import DamagedFileError
+from comity.store.engines.view_cursor import ViewCursor
 from comity.store.errors import REBUILD_ADVICE, EngineError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
 from comity.system.limits import scaled_cache_bytes
@@ -56,8 +59,8 @@ MEMORY_TABLE_FLUSH_BYTES = 48 << 20
 that does not fit, and again after a write that is this large by itself.
 """
 
-READ_AHEAD_BYTES, SHORT_READ_AHEAD_BYTES = 256 << 10, 64 << 10
-"""How much a scan reads from an SST file at once: that of a view, and others, which are often short."""
+SHORT_READ_AHEAD_BYTES = 64 << 10
+"""How much a scan outside a view reads from an SST file at once. Such scans are often short."""
 
 OPEN_TABLE_FILES = 512
 """The number of SST files kept open. Others are opened on demand."""
@@ -78,6 +81,14 @@ SLICE_PAUSE_SECONDS = 0.00005
 FLUSH_AT_ONCE_SLICE_BYTES = 1 << 20
 """A write with a slice this large is flushed at once, because keeping a replay copy would double
 its memory.
+"""
+
+RANGE_BYTES = 4 << 10
+"""What a deleted range counts for in the memtable, because the first read after a write sorts them all."""
+
+MAX_CLEARED_BYTES = 1 << 20
+"""A fuller memtable is flushed after the deletion of whole key families. A seek jumps over a deleted range in
+older tables, but steps over each record that shares a memtable with the deletion. A flush drops those.
 """
 
 ROOM_CHECKS = 16
@@ -102,25 +113,24 @@ _unpack = msgspec.msgpack.Decoder(tuple[list[tuple[bytes, bytes]], list[tuple[by
 
 
 class RocksView:
-    """A point-in-time view of the database, implemented as one iterator and a snapshot for lookups.
+    """A point-in-time view of the database, implemented as a cursor and a snapshot for lookups.
 
-    Iterators made from a rocksdict Snapshot see later writes, so they cannot be used. With only one iterator,
-    a scan must not continue after another scan or a `get`.
+    With only one cursor, a scan must not continue after another scan or a `get`.
     """
 
-    __slots__ = ("_engine", "_is_slow", "_iterator", "_scan", "_snapshot")
+    __slots__ = ("_cursor", "_engine", "_is_slow", "_scan", "_snapshot")
 
     def __init__(self, engine: RocksEngine, database: Rdict) -> None:
         self._engine = engine
-        self._iterator: RdictIter | None = database.iter(bulk_read_options(READ_AHEAD_BYTES))
+        self._cursor: ViewCursor | None = ViewCursor(database, partial(_engine_error, path=engine.path))
         self._snapshot: Snapshot | None = database.snapshot()
         self._scan: Scan | None = None
         self._is_slow = False
 
-    def _open_iterator(self) -> RdictIter:
-        if self._iterator is None:
+    def _open_cursor(self) -> ViewCursor:
+        if self._cursor is None:
             raise EngineError("the view is closed", self._engine.path, "take another one", damage=True)
-        return self._iterator
+        return self._cursor
 
     def get(self, key: bytes) -> bytes | None:
         if (snapshot := self._snapshot) is not None:
@@ -134,11 +144,7 @@ class RocksView:
                 return record
             except Exception:  # noqa: BLE001, S110  # A missing key or a fault. The slower seek tells which.
                 pass
-        iterator = self._open_iterator()
-        iterator.seek(key)
-        found = iterator.value() if iterator.valid() and iterator.key() == key else None
-        self._engine.check_status(iterator)
-        return found
+        return self._open_cursor().get(key)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
@@ -146,17 +152,19 @@ class RocksView:
         """
         self._engine.view_was_scanned = True
         self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
-        self._scan = self._engine.scan_iterator(self._open_iterator(), start, end)
+        self._scan = self._open_cursor().scan(start, end)
         return chain(self._scan, self._check_still_open())
 
     def _check_still_open(self) -> Scan:
-        self._open_iterator()  # A scan that `close` has ended must not seem complete.
+        self._open_cursor()  # A scan that `close` has ended must not seem complete.
         yield from ()
 
     def close(self) -> None:
         """Let RocksDB reclaim what only this view needed. A suspended scan fails when it resumes."""
         scan, self._scan = self._scan, None
-        self._iterator = self._snapshot = None
+        cursor, self._cursor, self._snapshot = self._cursor, None, None
+        if cursor is not None:
+            cursor.close()
         if scan is not None:
             with contextlib.suppress(ValueError):  # It is running on another thread.
                 scan.close()  # Its iterator would keep the database open.
@@ -273,7 +281,11 @@ class RocksEngine:
         """
         batches: list[WriteBatch] = []
         packed: list[bytes] = []
-        written, flush_at_once, only_clears = 0, False, bool(clear) and not puts
+        only_clears, written = bool(clear) and not puts, 0
+        ranges_bytes = min(RANGE_BYTES * len(clear), self._flush_bytes)
+        flush_at_once = ranges_bytes == self._flush_bytes or (
+            self._written_bytes > MAX_CLEARED_BYTES and any(starmap(spans_families, clear))
+        )
         remaining = iter(puts)
         piece: list[tuple[bytes, bytes | None]] = []
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
@@ -289,6 +301,7 @@ class RocksEngine:
             _move_to_write_batches(batches, clear, piece, size)
             clear = ()
             time.sleep(SLICE_PAUSE_SECONDS)
+        written += ranges_bytes
         if self._written_bytes and self._written_bytes + written > self._flush_bytes:
             self._flush_memory_table()
         batches.reverse()
@@ -385,6 +398,7 @@ class RocksEngine:
 
     def _scan(self, options: ReadOptions, start: bytes, end: bytes) -> Scan:
         options.set_readahead_size(SHORT_READ_AHEAD_BYTES)
+        options.set_iterate_lower_bound(start)  # RocksDB keeps only pointers; the scan keeps both alive.
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
         return self.scan_iterator(self._require_database().iter(options), start, end)
 
