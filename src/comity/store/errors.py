@@ -37,6 +37,10 @@ class EngineError(StoreError):
         super().__init__(f"{where}: {what}; {advice}")
 
 
+class TooManyDeletedError(StoreError):
+    """A bounded scan has given up before its next record; see `engines.steps`."""
+
+
 class Uncached(StoreError):
     """An attempt needs `records`, given by their engine keys, from a slow disk; see `engines.reader`."""
 

@@ -45,6 +45,9 @@ class MeteredEngine:
             left_bytes -= len(key) + len(value)
             yield key, value
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(start, end)
+
     def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.scan(start, end)
 

@@ -7,6 +7,10 @@ from typing import Protocol
 
 ROCKSDB_THREADS = "rocksdb:"
 """The start of the names of RocksDB's background threads, which run all flushes and compactions."""
+MAX_SKIPPED_RECORDS = 256
+"""The most deleted records that a bounded scan passes over in one call. A deletion and the value that it
+hides count as two.
+"""
 
 
 class EngineView(Protocol):
@@ -40,6 +44,11 @@ class EngineReader(Protocol):
 
     def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `scan`, for records that will not be read again. They take no room in a cache."""
+
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan` or `scan_once`, but raise `TooManyDeletedError` rather than pass over more than
+        `MAX_SKIPPED_RECORDS` at once. Use it through `steps.scan_in_steps`.
+        """
 
     def view(self) -> EngineView:
         """Return a view of the current content that later writes do not affect. It may include a part of

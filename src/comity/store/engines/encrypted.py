@@ -13,7 +13,7 @@ encrypting files by offset would reuse a key stream after a torn write.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Protocol
 
 from comity.store.engines import Engine, EngineView, layout
@@ -161,6 +161,10 @@ class EncryptedEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._live_view.scan(start, end)
+
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Row]:
+        scan = partial(self._engine.scan_bounded, fills_cache=fills_cache)
+        return self._live_view.scan_with(scan, start, end)
 
     def scan_once(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._live_view.scan_with(self._engine.scan_once, start, end)

@@ -96,6 +96,9 @@ class MemoryEngine:
             self._order = order
         return _scan(self._data, self._order, start, end)
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(start, end)
+
     def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.scan(start, end)
 

@@ -119,6 +119,9 @@ class PackedEngine:
         self._blocks.recover()
         self._changes.recover()
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Record]:
+        return self.scan(start, end)
+
     def scan_once(self, start: bytes, end: bytes) -> Iterator[Record]:
         return self.scan(start, end)
 

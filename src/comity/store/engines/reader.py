@@ -15,6 +15,7 @@ from itertools import filterfalse, islice
 
 from comity.store.engines import EngineReader
 from comity.store.engines.disk_speed import SLOW_READ_NS, DiskSpeed
+from comity.store.engines.steps import RecordOrGap, scan_in_steps, without_gaps
 from comity.store.errors import Uncached
 from comity.units import MILLISECOND_NS
 
@@ -114,12 +115,12 @@ class RecordReader:
         read = iter(found)
         return [fetched[key] if key in fetched else next(read) for key in keys]
 
-    def scan(self, engine: EngineReader, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield a range of records. A range cannot be fetched, but its waits make a read count as long."""
+    def scan(self, engine: EngineReader, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        """Yield a range in steps. A range cannot be fetched, but its waits make a read count as long."""
         speed, clock_ns = self.speed, self.speed.clock_ns
         began_ns, fast_records = clock_ns(), 0
-        for record in engine.scan(start, end):
-            if (took_ns := clock_ns() - began_ns) > SLOW_READ_NS + len(record[1]):
+        for record in scan_in_steps(engine, start, end):
+            if record[1] is not None and (took_ns := clock_ns() - began_ns) > SLOW_READ_NS + len(record[1]):
                 speed.observe(0, fast_records, 0)
                 speed.observe(took_ns, 1, len(record[1]))
                 self._report_wait(took_ns)
@@ -128,10 +129,11 @@ class RecordReader:
             began_ns, fast_records = clock_ns(), fast_records + 1
 
     def scan_slices(
-        self, engine: EngineReader, start: bytes, end: bytes
+        self, engine: EngineReader, start: bytes, end: bytes, on_gap: Callable[[], object]
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan`, for a long range that is read once. It reads some records ahead."""
-        speed, records, count = self.speed, engine.scan_once(start, end), 1
+        records = without_gaps(scan_in_steps(engine, start, end, fills_cache=False), on_gap)
+        speed, count = self.speed, 1
         began_ns = speed.clock_ns()
         while found := list(islice(records, count)):
             took_ns, size = speed.clock_ns() - began_ns, sum([len(record) for _, record in found])

@@ -36,7 +36,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from comity.store.engines import ROCKSDB_THREADS
+from comity.store.engines import MAX_SKIPPED_RECORDS, ROCKSDB_THREADS
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
 from comity.store.engines.compaction import (
     HEADROOM_TABLES,
@@ -49,7 +49,7 @@ from comity.store.engines.layout import spans_families
 from comity.store.engines.manifest import Mark, advance_mark, verify_before_opening
 from comity.store.engines.table_files import DamagedFileError
 from comity.store.engines.view_cursor import ViewCursor
-from comity.store.errors import REBUILD_ADVICE, EngineError
+from comity.store.errors import REBUILD_ADVICE, EngineError, TooManyDeletedError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
 from comity.system.limits import scaled_cache_bytes
 
@@ -393,6 +393,11 @@ class RocksEngine:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
         return self._scan(ReadOptions(), start, end)
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        options = ReadOptions() if fills_cache else bulk_read_options()
+        options.set_max_skippable_internal_keys(MAX_SKIPPED_RECORDS)
+        return self._scan(options, start, end)
+
     def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self._scan(bulk_read_options(), start, end)
 
@@ -423,6 +428,8 @@ class RocksEngine:
             iterator.status()
         except Exception as error:
             del iterator  # See `scan_iterator`.
+            if str(error).startswith("Result incomplete"):
+                raise TooManyDeletedError from None
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:

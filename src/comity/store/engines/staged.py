@@ -60,6 +60,9 @@ class StagedEngine(_Layer):
         stored = self._below.get_many(keys)
         return [self._find(key) or value for key, value in zip(keys, stored, strict=True)]
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Record]:
+        return self._merged(self._below.scan_bounded(start, end, fills_cache), start, end)
+
     def scan_once(self, start: bytes, end: bytes) -> Iterator[Record]:
         return self._merged(self._below.scan_once(start, end), start, end)
 

@@ -17,9 +17,11 @@ from typing import Any
 from xxhash import xxh3_64_digest
 
 from comity.store.cache_pool import CachePool
-from comity.store.engines import Engine, EngineReader, layout
+from comity.store.compat.cursors import bucket_start
+from comity.store.engines import MAX_SKIPPED_RECORDS, Engine, EngineReader, layout
 from comity.store.engines.layout import ABSENT, VALUE, Cell
 from comity.store.engines.staged import StagedEngine
+from comity.store.engines.steps import RecordOrGap
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.created_keys import CreatedKeys
@@ -39,6 +41,13 @@ ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
 
 UNDECODED: Cell = (b"", -1, 0)
 """A placeholder for a record that `walk` did not decode, because `is_wanted` rejected its key."""
+STOPPED: Cell = (None, -1, 0)
+"""In place of a record: `walk_step` has ended early, and the next step starts at this hash."""
+_GAP: Cell = (None, -2, 0)
+GAP_KEYS = MAX_SKIPPED_RECORDS // 2
+"""The number of deleted keys that a gap counts as; see `engines.steps`."""
+STEP_DELETED_KEYS = 2 * GAP_KEYS
+"""About how many deleted keys a step passes over by default."""
 PlaceTest = Callable[[bytes], object]
 """A predicate on (key hash + key)."""
 
@@ -315,19 +324,53 @@ class WriteBackCache:
         """Yield (key hash + key, record of the key) for all keys from the hash `position` on, including
         expired ones. If `is_wanted` rejects the former, the record may be `UNDECODED`.
 
-        No key may be written during the iteration.
+        No key may be written during the iteration. It crosses any number of deleted keys, and reports its
+        progress meanwhile. Work that can continue later uses `walk_step` instead.
         """
-        start = position.to_bytes(8, "big")
+        return self._existing(self._walk_with_deleted(position, is_wanted))
+
+    def walk_step(
+        self, position: int, is_wanted: PlaceTest | None = None, max_deleted: int = STEP_DELETED_KEYS
+    ) -> Iterator[tuple[bytes, Cell]]:
+        """Like `walk`, but end with (hash, `STOPPED`) after about `max_deleted` deleted keys. That hash
+        starts a bucket of `cursors`, and lies after `position` and all yielded keys.
+
+        Replicas stop at different places, so the effect of a log entry must not depend on this.
+        """
+        last = position.to_bytes(layout.HASH_BYTES)
+        for place, cell in self._walk_with_deleted(position, is_wanted):
+            if cell[VALUE] is not None:
+                last = place
+                yield place, cell
+                continue
+            max_deleted -= GAP_KEYS if cell is _GAP else 1
+            if max_deleted <= 0:
+                stop = bucket_start(int.from_bytes(place[: layout.HASH_BYTES])).to_bytes(layout.HASH_BYTES)
+                if stop > last:
+                    yield stop, STOPPED
+                    return
+
+    def _walk_with_deleted(self, position: int, is_wanted: PlaceTest | None) -> Iterator[tuple[bytes, Cell]]:
+        start = position.to_bytes(layout.HASH_BYTES)
         stored = self.scan_engine(self.family + start, layout.prefix_end(self.family))
         return self._merge(stored, self._unflushed_hashed_keys(start), is_wanted)
 
+    def _existing(self, cells: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:
+        for each in cells:
+            if each[1][VALUE] is not None:
+                yield each
+            elif each[1] is _GAP:
+                self.rows.report_progress()
+
     def _merge(
         self,
-        stored: Iterable[tuple[bytes, bytes]],
+        stored: Iterable[RecordOrGap],
         above: Iterator[bytes],
         is_wanted: PlaceTest | None = None,
     ) -> Iterator[tuple[bytes, Cell]]:
-        """Yield the current cells of the engine's records and of the created keys `above`."""
+        """Yield the current cells of the engine's records and of the created keys `above`. Those of gaps,
+        and of records whose deletion is not flushed yet, have no value.
+        """
         place, skip = next(above, None), len(self.family)
         has_unflushed, step = bool(self.dirty or self.flushing), self.rows.step
         for engine_key, value in stored:
@@ -341,13 +384,15 @@ class WriteBackCache:
                 else:
                     self.created_keys.discard(place)
                 place = next(above, None)
+            if value is None:
+                yield below, _GAP
+                continue
             if place == below:
                 place = next(above, None)
             cell = self._unflushed_cell(below[8:]) if has_unflushed else None
             if cell is None:
                 cell = decode_cell(value, self.rows) if is_wanted is None or is_wanted(below) else UNDECODED
-            if cell[VALUE] is not None:
-                yield below, cell
+            yield below, cell
         while place is not None:
             step()
             cell = self._unflushed_cell(place[8:])
@@ -379,14 +424,14 @@ class WriteBackCache:
         slices = self.scan_engine_slices(family + first, family + last if end else layout.prefix_end(family))
         created = [each.selected(first, last, select) for each in (self.created_keys, self.flushing_created)]
         places = map(itemgetter(0), groupby(merge(*created)))
-        return self._merge(chain.from_iterable(map(stored, slices)), places)
+        return self._existing(self._merge(chain.from_iterable(map(stored, slices)), places))
 
     def walk_records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush.
         `start` is a hash, which a key may follow.
         """
         family = self.family
-        slices = self.rows.reader.scan_slices(self.engine, family + start, layout.prefix_end(family))
+        slices = self.scan_engine_slices(family + start, layout.prefix_end(family))
         stored = chain.from_iterable(slices)
         return self._with_unflushed(stored, start) if self.dirty or self.flushing else stored
 
@@ -408,13 +453,13 @@ class WriteBackCache:
                 previous = place
                 yield place, encode_cell(cell)
 
-    def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the flushed records in a range of engine keys."""
+    def scan_engine(self, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        """Yield the flushed records in a range of engine keys, and the gaps between them."""
         return self.rows.reader.scan(self.engine, start, end)
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan_engine`, for a long range."""
-        return self.rows.reader.scan_slices(self.engine, start, end)
+        return self.rows.reader.scan_slices(self.engine, start, end, self.rows.report_progress)
 
     def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)
