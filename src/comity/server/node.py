@@ -175,7 +175,7 @@ class Node:
             driver.watchdog.start()
             driver.watch_wal_path()
         if self._rocksdb is not None:
-            host.reclaimer.attach_tables(self._rocksdb)
+            host.reclaimer.attach_tables(self._rocksdb.tables)
         if self._keys is not None:
             self._key_watcher = driver.supervise("data keys", self._keys.watch(driver.log_event))
         return driver

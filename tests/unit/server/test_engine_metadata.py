@@ -94,7 +94,7 @@ def test_scrub_finds_that_the_record_of_a_compaction_is_lost(engine):
     engine.write(PAIRS)
     engine.sync()
     before = file_of(engine, "MANIFEST-*").read_bytes()[: engine.manifest_mark.size_bytes]
-    engine.compact(b"", b"\xff")
+    engine.tables.compact(b"", b"\xff")
     assert passes_scrub(engine)
     file_of(engine, "MANIFEST-*").write_bytes(before)
     assert not passes_scrub(engine)

@@ -49,7 +49,7 @@ def test_job_that_waits_for_rocksdb_ages_only_while_its_threads_are_idle(tmp_pat
         ages(), ages()
         assert ages()[0] > 0
         engine.sync()
-        engine.compact(b"", b"\xff")
+        engine.tables.compact(b"", b"\xff")
         assert ages() == [0, 3]
     finally:
         engine.close()

@@ -66,7 +66,7 @@ class DataDirectoryFiles(StoredFiles):
     def engine_files(self) -> list[EngineFile]:
         tables = [
             EngineFile(name, size, range(layout.group_of(first), layout.group_of(last) + 1))
-            for name, size, first, last in self._engine.table_files()
+            for name, size, first, last in self._engine.tables.table_files()
         ]
         try:
             manifest = self._state / manifest_name(read_uncached(self._state / CURRENT_FILE, 0, READ_BYTES))
@@ -82,7 +82,9 @@ class DataDirectoryFiles(StoredFiles):
             return verify_table(_ReadAhead(path).read, file.size_bytes)
         # The file grows, so its size is taken after all that it must contain.
         mark = self._engine.manifest_mark.for_manifest(file.name)
-        tables = sorted((each[:2] for each in self._engine.table_files()), key=lambda at: (len(at[0]), at))
+        tables = sorted(
+            (each[:2] for each in self._engine.tables.table_files()), key=lambda at: (len(at[0]), at)
+        )
         try:
             size = path.stat().st_size
         except FileNotFoundError:

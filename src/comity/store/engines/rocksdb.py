@@ -38,16 +38,11 @@ from rocksdict import (
 
 from comity.store.engines import MAX_SKIPPED_RECORDS, ROCKSDB_THREADS
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
-from comity.store.engines.compaction import (
-    HEADROOM_TABLES,
-    TABLES_PER_COMPACTION,
-    CompactionPolicy,
-    background_errors,
-    has_backlog,
-)
+from comity.store.engines.compaction import CompactionPolicy
 from comity.store.engines.layout import spans_families
 from comity.store.engines.manifest import Mark, advance_mark, verify_before_opening
 from comity.store.engines.table_files import DamagedFileError
+from comity.store.engines.tables import RocksTables
 from comity.store.engines.view_cursor import ViewCursor
 from comity.store.errors import REBUILD_ADVICE, EngineError, TooManyDeletedError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
@@ -94,8 +89,6 @@ older tables, but steps over each record that shares a memtable with the deletio
 ROOM_CHECKS = 16
 """How often a write that overfills the memtable asks whether memory is short."""
 
-MAX_OPENING_BYTES = 8 << 20
-"""The most disk space that opening a database needs, apart from the replayed writes."""
 THREADS_NICE = 10
 """The nice value of RocksDB's background threads: about a tenth of the CPU share of others, plus
 idle time.
@@ -134,7 +127,7 @@ class RocksView:
 
     def get(self, key: bytes) -> bytes | None:
         if (snapshot := self._snapshot) is not None:
-            self._engine.view_was_scanned = True
+            self._engine.tables.view_was_scanned = True
             try:
                 if self._is_slow:  # Only `get_many` releases the GIL. It leaves the block in the cache.
                     self._engine.get_many([key])
@@ -150,7 +143,7 @@ class RocksView:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
         active.
         """
-        self._engine.view_was_scanned = True
+        self._engine.tables.view_was_scanned = True
         self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
         self._scan = self._open_cursor().scan(start, end)
         return chain(self._scan, self._check_still_open())
@@ -203,10 +196,7 @@ class RocksEngine:
         """One item for each `get_many` in progress. Unlike a counter, a list needs no lock."""
         self._is_reopening = False
         """Whether other threads must not read, because the unsynced writes have yet to be replayed."""
-        self.view_was_scanned = False
-        """Whether a view has been read since the last call of `poll_busy`."""
-        self.is_bulk_loading = False
-        """See `Tables.is_bulk_loading`."""
+        self.tables = RocksTables(self._writable_database, self._enter_read_only)
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
         self._write_options.no_slowdown = True
@@ -228,6 +218,7 @@ class RocksEngine:
             self._block_cache.open_tables(database, self._open_tables)
         except Exception as error:
             raise _engine_error(error, self.path) from error
+        self.tables.on_open(database, self._compaction)
         _lower_thread_priority()
         self._advance_mark()
         return database
@@ -325,7 +316,7 @@ class RocksEngine:
 
     def _flush_memory_table(self) -> None:
         self.sync()
-        self._compaction.throttle(self._require_database(), self.is_bulk_loading)
+        self._compaction.throttle(self._require_database(), self.tables.is_bulk_loading)
 
     def _write(self, batch: WriteBatch) -> None:
         database = self._writable_database()
@@ -359,7 +350,7 @@ class RocksEngine:
         if not self._read_only:
             return
         try:
-            _check_free_space(self.path, self._opening_bytes + sum(map(len, self._unsynced_writes)))
+            _check_free_space(self.path, self.tables.opening_bytes + sum(map(len, self._unsynced_writes)))
         except OSError as error:
             raise _engine_error(error, self.path) from error
         self._is_reopening = True
@@ -445,7 +436,7 @@ class RocksEngine:
     def sync(self) -> None:
         """Flush the memory table to a file and wait for the disk."""
         database = self._writable_database()
-        self._compaction.before_flush(database, self.is_bulk_loading)
+        self._compaction.before_flush(database, self.tables.is_bulk_loading)
         try:
             database.flush(wait=True)
             flush_drive_cache(self.path)
@@ -456,57 +447,9 @@ class RocksEngine:
         self._advance_mark()
         self._block_cache.rebalance(database)
 
-    @property
-    def _opening_bytes(self) -> int:
-        """The disk space to allow for reopening the database, apart from the replayed writes."""
-        return min(MAX_OPENING_BYTES, 2 * self._compaction.table_bytes)
-
-    def _overlapping_sst_files(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
-        """Return the first key and the size of each SST file that overlaps the range."""
-        files = [] if self._database is None else self._database.live_files()
-        spans = [(file["start_key"] or b"", file["end_key"] or b"", file["size"]) for file in files]
-        return sorted((first, size) for first, last, size in spans if first < end and last >= start)
-
-    def table_files(self) -> list[tuple[str, int, bytes, bytes]]:
-        """Return the name, the size, and the first and last key of each SST file."""
-        return [
-            (os.path.basename(file["name"]), file["size"], file["start_key"] or b"", file["end_key"] or b"")
-            for file in self._require_database().live_files()
-        ]
-
-    def table_bytes(self, start: bytes, end: bytes) -> int:
-        """Return the size of the SST files that may hold keys in the range [start, end)."""
-        return sum(size for _, size in self._overlapping_sst_files(start, end))
-
-    def poll_busy(self) -> bool:
-        """See `Tables.poll_busy`."""
-        was_scanned, self.view_was_scanned = self.view_was_scanned, False
-        return was_scanned or (self._database is not None and has_backlog(self._database))
-
     def headroom_bytes(self) -> int:
         """Return the free space needed to flush the memtable, reopen the database and run a compaction."""
-        database = self._database
-        stored = database.property_int_value("rocksdb.live-sst-files-size") if database is not None else 0
-        compaction = min(stored or 0, HEADROOM_TABLES * self._compaction.table_bytes)
-        return self._written_bytes + self._opening_bytes + compaction
-
-    def compact(self, start: bytes, end: bytes) -> bytes:
-        """Compact the first few tables of the range, and return the key at which to continue.
-
-        RocksDB flushes the memory table first, so this must not run during a write.
-        """
-        stop, total = end, 0
-        for first, size in self._overlapping_sst_files(start, end):
-            if first > start and total >= TABLES_PER_COMPACTION * self._compaction.table_bytes:
-                stop = first
-                break
-            total += size
-        database = self._writable_database()
-        errors = background_errors(database)
-        database.compact_range(start, stop)
-        if background_errors(database) > errors:  # rocksdict does not return the status of a compaction.
-            raise self._enter_read_only(OSError("RocksDB could not compact its tables; see its LOG file"))
-        return stop
+        return self._written_bytes + self.tables.headroom_bytes()
 
     def checkpoint(self, path: str) -> None:
         """Write a copy to `path`, sharing unchanged files where the file system allows it."""
@@ -527,6 +470,7 @@ class RocksEngine:
         for view in [*self._views]:
             view.close()
         database, self._database = self._require_database(), None
+        self.tables.before_close()
         while self._readers:  # rocksdict refuses to close a database that is being read.
             time.sleep(SLICE_PAUSE_SECONDS)
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.

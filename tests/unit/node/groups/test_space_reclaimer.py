@@ -25,7 +25,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.kill(1)
     engine = cluster.engines[1] = RocksEngine(str(tmp_path))
     cluster.start(1)
-    cluster.hosts[1].reclaimer.attach_tables(engine)
+    cluster.hosts[1].reclaimer.attach_tables(engine.tables)
     cluster.elect()
     yield cluster
     engine.close()
@@ -37,7 +37,7 @@ def fill(cluster: Cluster, prefix: str) -> None:
         assert cluster.call(1, ("SET", f"{prefix}{number}", generator.randbytes(VALUE_BYTES))) == OK
     cluster.hosts[1].jobs.sync()
     cluster.turn(1)
-    assert cluster.engines[1].table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
+    assert cluster.engines[1].tables.table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
 
 
 def wait_for_space(cluster: Cluster, peak: int, key: str) -> None:
@@ -45,7 +45,7 @@ def wait_for_space(cluster: Cluster, peak: int, key: str) -> None:
     for second in range(60):
         assert cluster.call(1, ("SET", key, second)) == OK
         cluster.run(1000)
-        tables = cluster.engines[1].table_bytes(*layout.ALL_GROUPS)
+        tables = cluster.engines[1].tables.table_bytes(*layout.ALL_GROUPS)
         wal = sum(map(len, cluster.segments[1].values()))
         if tables < peak and wal < 2 << 20:
             return
@@ -76,7 +76,7 @@ def test_compaction_waits_a_bounded_time_while_a_snapshot_is_read(cluster: Clust
     for _ in range(busy_seconds):
         next(view.scan(*layout.ALL_GROUPS))
         cluster.run(1000)
-    has_waited = engine.table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
+    has_waited = engine.tables.table_bytes(*layout.ALL_GROUPS) > KEYS * VALUE_BYTES
     assert has_waited == (busy_seconds * 10**9 < MAX_BUSY_WAIT_NS)
     view.close()
     wait_for_space(cluster, VALUE_BYTES, "tick")
@@ -115,7 +115,7 @@ def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: C
     fill(cluster, "k:")
     del cluster.hosts[1]
     cluster.start(1)
-    cluster.hosts[1].reclaimer.attach_tables(cluster.engines[1])
+    cluster.hosts[1].reclaimer.attach_tables(cluster.engines[1].tables)
     cluster.elect()
     for number in range(KEYS):
         assert cluster.call(1, ("DEL", f"k:{number}"), within_ms=500) == b":1\r\n"
@@ -131,7 +131,7 @@ def test_a_failed_compaction_does_not_block_flushes_and_is_retried(
 
     fill(cluster, "")
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.engines[1], "compact", fail)
+        patch.setattr(cluster.engines[1].tables, "compact", fail)
         assert cluster.call(1, ("FLUSHALL",)) == OK
         cluster.run(12_000)
         assert any(event.startswith("compaction failed") for _, event, _ in cluster.notes)

@@ -19,7 +19,7 @@ def engine(request, tmp_path):
         engine.write(puts, [(b"\0\0\0\5a", b"\0\0\0\5b")])
         engine.sync()
         if turn == 1:
-            engine.compact(b"", b"\xff")
+            engine.tables.compact(b"", b"\xff")
     kinds = b"".join(path.read_bytes() for path in (tmp_path / "state").glob("*.sst"))
     assert (b"partitionedfilter." in kinds) == (request.param == "partitioned")
     yield engine

@@ -443,7 +443,7 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
     monkeypatch.setattr("comity.store.engines.compaction.TABLES_PER_DISK", 1)  # Any disk counts as large.
     monkeypatch.setattr("comity.store.engines.compaction.BULK_FREE_BYTES", 0)
     engine = RocksEngine(str(tmp_path))
-    engine.is_bulk_loading = True
+    engine.tables.is_bulk_loading = True
 
     def add_file() -> int:
         engine.write([(b"first", b"value"), (b"last", b"value")])
@@ -451,11 +451,11 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
         return len(engine._require_database().live_files())
 
     assert [add_file() for _ in range(BULK_LEVEL_ZERO_FILES - 1)] == list(range(1, BULK_LEVEL_ZERO_FILES))
-    assert engine.poll_busy()
+    assert engine.tables.poll_busy()
     add_file()
     until("the compaction", lambda: len(engine._require_database().live_files()) <= 2)
-    until("an idle engine", lambda: not engine.poll_busy())
-    engine.is_bulk_loading = False
+    until("an idle engine", lambda: not engine.tables.poll_busy())
+    engine.tables.is_bulk_loading = False
     for _ in range(LEVEL_ZERO_FILES):
         add_file()
     until("the compaction", lambda: len(engine._require_database().live_files()) < LEVEL_ZERO_FILES)

@@ -55,7 +55,9 @@ def test_handed_over_tables_are_intact_and_equal_ordinary_writes(seed, tmp_path,
                 engine.write(*write)
                 engine.sync()
         if is_orderly:
-            bounds = [key for span in sorted(each[2:] for each in tables.table_files()) for key in span]
+            bounds = [
+                key for span in sorted(each[2:] for each in tables.tables.table_files()) for key in span
+            ]
             assert bounds == sorted(bounds)
             assert len(bounds) > 12
         tables.hand_over(str(tmp_path / "node"))
