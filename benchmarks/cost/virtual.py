@@ -111,7 +111,7 @@ class MemoryListener:
         del asyncio.get_running_loop().listeners[self.port]
 
 
-def _submit_on_loop(worker: Any, work: Callable[[], object], done: Callable[[None], None]) -> None:
+def submit_on_loop(worker: Any, work: Callable[[], object], done: Callable[[None], None]) -> None:
     """Run a worker thread's task on the loop, so that its order is fixed and its bytecodes are counted."""
 
     def run() -> None:
@@ -141,7 +141,7 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
         "comity.server.host_loop.time_ns": lambda: clock.now_ns + WALL_OFFSET_NS,
         "os.urandom": _entropy(seed),
         "os.fdatasync": lambda _: None,
-        "comity.server.threads.Worker.submit": _submit_on_loop,
+        "comity.server.threads.Worker.submit": submit_on_loop,
     }
     for module in ("comity.server.clients", "comity.server.peers.server"):
         patches[f"{module}.bind"] = lambda address, *_: int(address.rpartition(":")[2])
