@@ -28,7 +28,8 @@ format what is new in it
        stop a shard's clock; an entry rejects a time that only its log has passed; a backup's
        runs are ordered by log position
 16     replicas and cursors can tell two histories apart; the version of a key in a
-       backend depends on its content; relays mark the errors of scripts
+       backend depends on its content; relays mark the errors of scripts;
+       a step of an index build covers a limited range of hashes
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -174,6 +175,7 @@ WITH_COMMITTED_TERMS = 16
 WITH_FEED_DIGESTS = 16
 WITH_CONTENT_VERSIONS = 16
 WITH_SCRIPT_FAILURES = 16
+WITH_INDEXING_WINDOWS = 16
 
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""

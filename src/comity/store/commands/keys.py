@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -30,12 +31,12 @@ from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, 
 from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
 from comity.store.compat.glob import reporting_matcher
 from comity.store.compat.replies import ONE, ZERO, bulk
-from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE
+from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE, Cell
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
 from comity.store.state.name_filter import NameFilter
-from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
-from comity.store.state.write_back_cache import UNDECODED
+from comity.store.state.probe_keys import MAX_PROBE_KEYS, count_probe_keys, without_probe_keys
+from comity.store.state.write_back_cache import STEP_DELETED_KEYS, STOPPED, UNDECODED, PlaceTest
 from comity.store.types.elements import check_count
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.paged_string import as_string
@@ -45,6 +46,8 @@ SCAN_COUNT = 10
 """The default COUNT of every SCAN call after the first."""
 FIRST_SCAN_COUNT = 128
 """The default COUNT of an iteration's first call, which therefore returns all of a small database."""
+RANDOM_STEPS = 4
+"""How many random positions RANDOMKEY tries before it crosses a long range of deleted keys."""
 _TYPE_NAMES = {kind.name.lower(): kind.name for kind in KINDS.values()}
 
 
@@ -134,7 +137,19 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def randomkey(ctx: CommandContext, args: list[bytes]) -> bytes:
     """RANDOMKEY: return the first key at or after a random position in hash order."""
-    for start in (ctx.random_word(), 0):
+    position = ctx.random_word()
+    for _ in range(RANDOM_STEPS if ctx.is_local_read else 0):
+        cells = without_probe_keys(ctx.walk_step(position))
+        if (
+            found := next((each for each in cells if not 0 < each[1][EXPIRES_MS] <= ctx.now_ms), None)
+        ) is None:
+            break
+        if found[1] is not STOPPED:
+            return bulk(found[0][HASH_BYTES:])
+        if not _count_listed_keys(ctx):
+            return ctx.null
+        position = ctx.random_word()
+    for start in (position, 0):
         walk = ctx.walk_unexpired(start)
         for place, _ in without_probe_keys(walk) if ctx.hides_probe_keys else walk:
             return bulk(place[HASH_BYTES:])
@@ -211,9 +226,9 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     following, previous = 0, b""
     left = ctx.limits.answer_bytes
     is_wanted = None if options.pattern == b"*" else NameFilter(options.pattern, matches).select_one
-    for seen, (place, cell) in enumerate(without_probe_keys(ctx.walk(options.cursor.position, is_wanted))):
-        if (seen >= count or left <= 0) and (bucket := _bucket_of(place)) != _bucket_of(previous):
-            following = bucket
+    for seen, (place, cell) in enumerate(_walk_page(ctx, options, is_wanted)):
+        if cell is STOPPED or ((seen >= count or left <= 0) and _bucket_of(place) != _bucket_of(previous)):
+            following = _bucket_of(place)
             break
         previous, key = place, place[HASH_BYTES:]
         left -= len(key)
@@ -228,13 +243,32 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     return array([bulk(options.cursor.encode_next(following)), array(found)])
 
 
+def _walk_page(
+    ctx: CommandContext, options: ScanOptions, is_wanted: PlaceTest | None
+) -> Iterator[tuple[bytes, Cell]]:
+    """Return the keys from a cursor on. Outside the log, a long range of deleted keys ends the page, unless
+    it is a first page with room for the whole database.
+    """
+    position = options.cursor.position
+    if not ctx.is_local_read:
+        return without_probe_keys(ctx.walk(position, is_wanted))
+    room = 0 if position else options.count
+    if ctx.keys <= room + MAX_PROBE_KEYS and (total := _count_listed_keys(ctx)) <= room:
+        return islice(without_probe_keys(ctx.walk(position, is_wanted)), total)
+    return without_probe_keys(ctx.walk_step(position, is_wanted, STEP_DELETED_KEYS + 2 * options.count))
+
+
 def _bucket_of(place: bytes) -> int:
     return bucket_start(int.from_bytes(place[:HASH_BYTES], "big"))
 
 
 def dbsize(ctx: CommandContext, args: list[bytes]) -> bytes:
     """DBSIZE: count the keys, including expired ones that are not reclaimed yet."""
-    return number(ctx.keys - (count_probe_keys(ctx.walk) if ctx.keys and ctx.hides_probe_keys else 0))
+    return number(_count_listed_keys(ctx))
+
+
+def _count_listed_keys(ctx: CommandContext) -> int:
+    return ctx.keys - (count_probe_keys(ctx.walk) if ctx.keys and ctx.hides_probe_keys else 0)
 
 
 def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -24,6 +24,9 @@ class EngineView(Protocol):
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order."""
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        """See `EngineReader.scan_bounded`. A view may have a higher limit, and fills no cache."""
+
     def close(self) -> None:
         """Release the view. Closing twice is harmless."""
 

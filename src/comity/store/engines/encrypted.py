@@ -65,6 +65,9 @@ class EncryptedView:
         """Yield the decrypted (key, value) pairs with start <= key < end, in plain-text byte order."""
         return self.scan_with(self._view.scan, start, end)
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Row]:
+        return self.scan_with(partial(self._view.scan_bounded, fills_cache=fills_cache), start, end)
+
     def scan_with(
         self, scan: Callable[[bytes, bytes], Iterator[Row]], start: bytes, end: bytes
     ) -> Iterator[Row]:
@@ -163,8 +166,7 @@ class EncryptedEngine:
         return self._live_view.scan(start, end)
 
     def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Row]:
-        scan = partial(self._engine.scan_bounded, fills_cache=fills_cache)
-        return self._live_view.scan_with(scan, start, end)
+        return self._live_view.scan_bounded(start, end, fills_cache)
 
     def scan_once(self, start: bytes, end: bytes) -> Iterator[Row]:
         return self._live_view.scan_with(self._engine.scan_once, start, end)

@@ -25,6 +25,9 @@ class MemoryView:
             self._order = sorted(self._data)
         return _scan(self._data, self._order, start, end)
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(start, end)
+
     def close(self) -> None:
         self._data = {}
         self._order = []

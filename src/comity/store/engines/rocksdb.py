@@ -143,9 +143,15 @@ class RocksView:
         """Yield the (key, value) pairs with start <= key < end, in byte order. Only one scan may be
         active.
         """
+        return self._begin_scan(start, end, may_give_up=False)
+
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
+        return self._begin_scan(start, end, may_give_up=True)
+
+    def _begin_scan(self, start: bytes, end: bytes, may_give_up: bool) -> Iterator[tuple[bytes, bytes]]:
         self._engine.tables.view_was_scanned = True
         self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
-        self._scan = self._open_cursor().scan(start, end)
+        self._scan = self._open_cursor().scan(start, end, may_give_up)
         return chain(self._scan, self._check_still_open())
 
     def _check_still_open(self) -> Scan:

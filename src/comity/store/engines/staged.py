@@ -34,6 +34,9 @@ class _Layer:
     def scan(self, start: bytes, end: bytes) -> Iterator[Record]:
         return self._merged(self._below.scan(start, end), start, end)
 
+    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Record]:
+        return self._merged(self._below.scan_bounded(start, end, fills_cache), start, end)
+
     def _merged(self, stored: Iterator[Record], start: bytes, end: bytes) -> Iterator[Record]:
         keys, values = self.keys, self.values
         own = ((keys[at], values[at]) for at in range(bisect_left(keys, start), bisect_left(keys, end)))
@@ -59,9 +62,6 @@ class StagedEngine(_Layer):
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         stored = self._below.get_many(keys)
         return [self._find(key) or value for key, value in zip(keys, stored, strict=True)]
-
-    def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[Record]:
-        return self._merged(self._below.scan_bounded(start, end, fills_cache), start, end)
 
     def scan_once(self, start: bytes, end: bytes) -> Iterator[Record]:
         return self._merged(self._below.scan_once(start, end), start, end)

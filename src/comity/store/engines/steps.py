@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from comity.store.engines import EngineReader, layout
+from comity.store.engines import EngineReader, EngineView, layout
 from comity.store.errors import TooManyDeletedError
 
 WINDOW_KEY_BYTES = layout.PREFIX_BYTES + 1 + layout.HASH_BYTES
@@ -28,7 +28,7 @@ deleted ones has taken a window's work. A scan can stop there, and resume at tha
 
 
 def scan_in_steps(
-    engine: EngineReader, start: bytes, end: bytes, fills_cache: bool = True
+    engine: EngineReader | EngineView, start: bytes, end: bytes, fills_cache: bool = True
 ) -> Iterator[RecordOrGap]:
     """Yield what `engine.scan` does, and a gap after each window that held only deleted records."""
     limit = _number(end) + 1

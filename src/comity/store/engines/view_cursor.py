@@ -17,6 +17,7 @@ from typing import cast
 from rocksdict import Rdict, RdictIter
 
 from comity.store.engines.block_cache import bulk_read_options
+from comity.store.errors import TooManyDeletedError
 
 MAX_SKIPPED_RECORDS = 8192
 """The most deleted or overwritten records that one move crosses: one or two milliseconds of work."""
@@ -68,8 +69,12 @@ class ViewCursor:
         finally:
             del iterator
 
-    def scan(self, start: bytes, end: bytes) -> Generator[tuple[bytes, bytes], None, None]:
-        """Yield the (key, value) pairs with start <= key < end, in byte order."""
+    def scan(
+        self, start: bytes, end: bytes, may_give_up: bool = False
+    ) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the (key, value) pairs with start <= key < end, in byte order. With `may_give_up`, raise
+        `TooManyDeletedError` instead of crossing many deleted records.
+        """
         stop = end
         while start < end:
             width = _number(stop) - _number(start)
@@ -82,6 +87,8 @@ class ViewCursor:
                 has_given_up = self._has_given_up(iterator)
             finally:
                 del iterator
+            if has_given_up and may_give_up:
+                raise TooManyDeletedError
             if has_given_up:
                 start, width = start if last is None else last + b"\0", width // 4
             else:

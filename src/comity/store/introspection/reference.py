@@ -62,8 +62,8 @@ These add to the [general differences](redis-differences.md) and the
 
 ### Listing keys
 
-- `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A `SCAN` cursor is a position in that order, so it never
-  expires and works on any node. `RANDOMKEY` returns the first key after a random position.
+- `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A cursor is such a position, so it never expires and
+  works on any node. After deletions, a page can be empty. `RANDOMKEY` starts at a random position.
 - The cursors of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` are below 2^46, so they are exact as JavaScript and Lua
   numbers.
 - `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and

@@ -13,6 +13,7 @@ from comity.formats.versions import (
     WITH_DEFERRED_INDEXING,
     WITH_FULL_TEXT,
     WITH_INDEXING_LIMITS,
+    WITH_INDEXING_WINDOWS,
     WITH_SEARCH,
     WITH_UNINDEXED_HIDDEN_KEYS,
 )
@@ -26,6 +27,7 @@ from comity.store.search.replica import CONFIGURE, TooMuchWork, Upkeep
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
+from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.shard_index import ShardIndex
 from comity.store.values.rows import LAST_ROW
@@ -252,8 +254,8 @@ class Indexer(Relay):
         context = self._context
         start = self._incomplete[0].next_position
         advancing = {each.definition.number: each for each in self._incomplete if each.next_position == start}
-        work, last_hash, next_position = 0, b"", None
-        for place, cell in context.walk(start or 0):
+        work, last_hash, next_position = 0, b"", _window_end(context, start or 0, max_visits)
+        for place, cell in context.walk_selected(start or 0, next_position or 0, NameFilter(b"*")):
             if work >= max_visits and not place.startswith(last_hash):
                 next_position = int.from_bytes(place[:HASH_BYTES], "big")
                 break
@@ -268,6 +270,18 @@ class Indexer(Relay):
         self._incomplete = [index for index in self._incomplete if not index.is_complete]
         self.is_indexing = bool(self._incomplete)
         context.scanned_count += work
+
+
+def _window_end(context: CommandContext, start: int, max_visits: int) -> int | None:
+    """Return the hash at which a step over existing keys ends at the latest, or None for the last one.
+
+    Deleted keys are work too, but each replica holds other ones. So the step covers only as many hashes as
+    twice the keys that it can visit would have if they were spread evenly.
+    """
+    if context.format < WITH_INDEXING_WINDOWS:
+        return None
+    end = start + (2 * max_visits << 64) // (SCANNED_KEY_VISITS * max(1, context.keys))
+    return None if end >> 64 else end
 
 
 def inline_visits(context: CommandContext) -> float:

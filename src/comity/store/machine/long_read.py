@@ -90,6 +90,7 @@ class LongRead:
 
     def _execute(self, failed: FailureHandler) -> bytes:
         replies: list[bytes] = []
+        self._view.is_local_read = not self._view.has_fixed_format
         read_all(self._view, [self._args], 1, failed, replies)
         return replies[0]
 

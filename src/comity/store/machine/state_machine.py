@@ -690,6 +690,7 @@ class StateMachine:
         if context.format < _NEWEST_FORMAT:
             self._adopt_cluster_format()
         context.set_protocol(protocol)
+        context.is_local_read = draw is None and not context.has_fixed_format
         if draw is None:
             self._read_counter = draw = self._read_counter + 1
         context.reset_work_counters()
@@ -714,7 +715,7 @@ class StateMachine:
         except SliceEnded:
             pass
         finally:
-            self._abandonable, reader.is_attempt = None, False
+            self._abandonable, reader.is_attempt, context.is_local_read = None, False, False
         if self.access_tracker is not None:
             is_long = stop is not None and not stop.missed_records
             self.access_tracker.record_reads(commands[: len(answers) + is_long], answers, context.cell)

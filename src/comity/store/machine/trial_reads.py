@@ -60,7 +60,7 @@ def _may_be_long(state: CommandContext, args: list[bytes]) -> bool:
     if command.name not in SLOW_READS:
         return False
     if "lists_keys" in command.flags:
-        return state.keys >= LARGE_ELEMENTS
+        return True  # Few keys may lie among many deleted ones.
     return any(_is_large(state, key) for key in keys_of(command, args))
 
 

@@ -149,6 +149,7 @@ class CommandContext(WriteBackCache):
         "inside_effects",
         "inside_transaction",
         "is_budget_spent",
+        "is_local_read",
         "keeps_expired_copies",
         "keys",
         "keys_in",
@@ -221,6 +222,8 @@ class CommandContext(WriteBackCache):
         self.inside_client_once = False
         self.has_local_reply = False
         """Set by a command whose reply may differ between replicas."""
+        self.is_local_read = False
+        """Whether no other replica must arrive at the same reply, so that a command may use `walk_step`."""
         self.keeps_expired_copies = False
         """Whether a migration's copy is stored although it has expired, so that the change feed will record
         its expiry.

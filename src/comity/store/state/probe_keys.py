@@ -18,6 +18,8 @@ from comity.store.engines.layout import HASH_BYTES, Cell
 SUFFIX = b".comity-probe-5d1c9a7e40b3f862"
 FIRST_POSITION = 0xFFFF << 48
 """The start of the last 1/65,536 of the hash order."""
+MAX_PROBE_KEYS = 1000
+"""More keys than the probe ever has in one group."""
 _FIRST_PLACE = FIRST_POSITION.to_bytes(HASH_BYTES, "big")
 
 
@@ -32,11 +34,12 @@ def make_probe_key(stem: bytes) -> bytes:
     return next(key for key in candidates if xxh3_64_intdigest(key) >= FIRST_POSITION)
 
 
-def count_probe_keys(walk: Callable[[int], Iterable[tuple[bytes, Cell]]]) -> int:
+def count_probe_keys(walk: Callable[[int, Callable[[bytes], bool]], Iterable[tuple[bytes, Cell]]]) -> int:
     """Count the probe's keys in a group, given its `WriteBackCache.walk`. Expired keys count until they are
     reclaimed.
     """
-    return sum([place.endswith(SUFFIX, HASH_BYTES) for place, _ in walk(FIRST_POSITION)])
+    undecoded = walk(FIRST_POSITION, lambda _: False)
+    return sum([place.endswith(SUFFIX, HASH_BYTES) for place, _ in undecoded])
 
 
 def without_probe_keys(walk: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:

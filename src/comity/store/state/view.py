@@ -9,6 +9,7 @@ from comity.store.engines import EngineView
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, VALUE, VERSION, Cell, cell_key
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.reader import next_slice_records
+from comity.store.engines.steps import RecordOrGap, scan_in_steps, without_gaps
 from comity.store.state.context import CommandContext, KeySet
 from comity.store.values.records import decode_cell
 from comity.store.values.rows import RowsView
@@ -75,11 +76,11 @@ class KeysView(CommandContext):
     def prefetch(self, keys: Sequence[bytes], min_count: int = 2) -> None:
         """Do nothing, because a view caches no keys."""
 
-    def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._scanned.scan(start, end)
+    def scan_engine(self, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        return scan_in_steps(self._scanned, start, end)
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
-        records, count = self._scanned.scan(start, end), 1
+        records, count = without_gaps(self.scan_engine(start, end), self.rows.report_progress), 1
         while found := list(islice(records, count)):
             count = next_slice_records(count, sum([len(record) for _, record in found]))
             yield found

@@ -46,6 +46,8 @@ STOPPED: Cell = (None, -1, 0)
 _GAP: Cell = (None, -2, 0)
 GAP_KEYS = MAX_SKIPPED_RECORDS // 2
 """The number of deleted keys that a gap counts as; see `engines.steps`."""
+GAP_STEPS = 16
+"""The progress that a gap counts as; see `Rows.step`."""
 STEP_DELETED_KEYS = 2 * GAP_KEYS
 """About how many deleted keys a step passes over by default."""
 PlaceTest = Callable[[bytes], object]
@@ -385,6 +387,7 @@ class WriteBackCache:
                     self.created_keys.discard(place)
                 place = next(above, None)
             if value is None:
+                self.rows.step_many(GAP_STEPS)
                 yield below, _GAP
                 continue
             if place == below:

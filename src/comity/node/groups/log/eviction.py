@@ -40,7 +40,7 @@ from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.replica import NEVER
 from comity.store.commands.eviction import NAME
 from comity.store.engines.layout import EXPIRES_MS
-from comity.store.state.probe_keys import count_probe_keys
+from comity.store.state.probe_keys import MAX_PROBE_KEYS, count_probe_keys
 from comity.units import MILLISECOND_NS
 
 EVICTED_PER_WRITTEN = 2
@@ -57,11 +57,6 @@ MAX_HEADROOM = 1 / 32
 """The part of a shard's limit that an eviction may leave free, so that the next writes need none."""
 HEADROOM_NS = 100 * MILLISECOND_NS
 """The headroom is for the writes of about this long, so a shard that is seldom written gets none."""
-MAX_PROBE_KEYS = 1000
-"""In a shard with at most this many evictable keys, the keys of the consistency probe, which are never
-evicted, are subtracted before deciding whether anything can be evicted. A larger shard is assumed to have
-clients' keys.
-"""
 OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 
 
@@ -227,6 +222,8 @@ class Eviction:
         may_find_more = victims.sample(self.policy, excess + self._headroom_bytes())
         if not may_find_more and self.policy.startswith("volatile"):
             self._choose_expiring(excess)  # Too few keys have a TTL for sampling.
+        elif not victims and victims.is_among_deleted and self.rejection() is None:
+            self.context.wake(self.replica.key)
         if not victims or self._stage is Stage.FETCHING:
             return False
         if may_find_more and victims.size_bytes < excess and self._is_behind_writes():

@@ -4,7 +4,8 @@ many bytes.
 Ranking all keys would read the whole shard, which may be on disk. So the policy ranks only a sample, a run
 of keys that are neighbours in hash order, and its lowest-ranked quarter become candidates. Hash order is
 unrelated to use, which makes such a run as good as a random draw, and one scan reads it. Each sample begins
-where the previous one ended, and after the last key comes the first.
+where the previous one ended, and after the last key comes the first. A long range of deleted keys is not
+crossed: the next step begins somewhere else.
 
 A `volatile-` policy may evict only keys with a TTL. If these are rare, samples miss them, and the candidates
 are instead the keys that expire first.
@@ -23,7 +24,7 @@ from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VERSION, Cell
 from comity.store.state.expiry import ExpiryIndex
 from comity.store.state.key_versions import INDEX_MASK
 from comity.store.state.probe_keys import is_probe_key, without_probe_keys
-from comity.store.state.write_back_cache import weight_of
+from comity.store.state.write_back_cache import STOPPED, weight_of
 from comity.units import MILLISECOND_NS
 
 SAMPLE_KEYS = 64
@@ -34,6 +35,10 @@ MAX_SLOW_STEP_NS = 5 * MILLISECOND_NS
 """On a slow disk, a step takes no further sample after this long."""
 EVICT_ONE_IN = 4
 """At most one in this many keys of a sample is evicted, rounded up."""
+MAX_DELETED_KEYS = MAX_SAMPLES * SAMPLE_KEYS
+"""About how many deleted keys one step passes over."""
+JUMP = 0x9E37_79B9_7F4A_7C15
+"""The number of hashes divided by the golden ratio. Repeated jumps of this length spread evenly over them."""
 
 Candidate = tuple[bytes, Cell]
 """A key, and its value, version and expiry time."""
@@ -53,6 +58,8 @@ class Victims:
         """An estimate of what deleting them frees."""
         self._position = 0
         """The key hash at which the next sample begins."""
+        self.is_among_deleted = False
+        """Whether deleted keys ended the last step, so that another may find keys although it found none."""
 
     def __len__(self) -> int:
         return len(self.versions)
@@ -94,23 +101,31 @@ class Victims:
 
     def _samples(self) -> Iterator[dict[bytes, Cell]]:
         """Yield consecutive samples, each as the cells of its keys by place."""
-        walk = self._unchosen_from(self._position)
+        walk, self.is_among_deleted = self._unchosen_from(self._position), False
         while True:
             cells = dict(islice(walk, SAMPLE_KEYS))
-            if len(cells) < SAMPLE_KEYS:  # A short sample could consist of hot keys only.
+            # A short sample could consist of hot keys only.
+            if len(cells) < SAMPLE_KEYS and STOPPED not in cells.values():
                 walk = self._unchosen_from(0)
                 cells.update(islice(walk, SAMPLE_KEYS - len(cells)))
             if not cells:
                 return
             self._position = int.from_bytes(next(reversed(cells))[:HASH_BYTES])
+            if STOPPED in cells.values():
+                self._position, self.is_among_deleted = (self._position + JUMP) % (1 << 64), True
+                yield {place: cell for place, cell in cells.items() if cell is not STOPPED}
+                return
             yield cells
 
     def _unchosen_from(self, position: int) -> Iterator[tuple[bytes, Cell]]:
-        cells, victims = without_probe_keys(self.machine.context.walk(position)), self.versions
+        step = self.machine.context.walk_step(position, max_deleted=MAX_DELETED_KEYS)
+        cells, victims = without_probe_keys(step), self.versions
         # A scan yields no key twice, so one that begins without victims skips the filter. If it begins in
         # the middle of a sample, at the wrap-around, it can reach that sample's victims again. `size_bytes`
         # then counts them twice, and the eviction frees too little, which the next one makes up for.
-        return (each for each in cells if _key_of(each[0]) not in victims) if victims else cells
+        if not victims:
+            return cells
+        return (each for each in cells if _key_of(each[0]) not in victims or each[1] is STOPPED)
 
     def _lowest_ranked(self, policy: str, sample: dict[bytes, Cell]) -> list[Candidate]:
         """Return the keys of a sample that the policy evicts first. A random policy keeps the hash order."""
