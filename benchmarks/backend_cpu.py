@@ -23,9 +23,9 @@ from benchmarks.cliffs.servers import VALUE, Program, Server, process_cpu_us
 from comity.chaos.targets.postgresql import PostgreSQL
 
 BASELINE = "bb0b191e"
-WORKLOADS = {"SET": (VALUE,), "GET": (), "APPEND": ("x",)}
-"""The arguments that follow the key."""
-MAX_RATIOS = {"SET": 0.5}
+WORKLOADS = {"SET": (VALUE,), "SET with a TTL": (VALUE, "EX", "3600"), "GET": (), "APPEND": ("x",)}
+"""The arguments that follow the key. The first word of a name is the command."""
+MAX_RATIOS = {"SET": 0.5, "SET with a TTL": 0.6}
 """The targets, which apply beside `BASELINE`."""
 
 
@@ -47,7 +47,7 @@ def cost_us(server: Server, backend: PostgreSQL, command: str, count: int) -> fl
 
         def send(times: int) -> None:
             for number in range(times):
-                connection(command, f"key:{number}", *WORKLOADS[command])
+                connection(command.split(maxsplit=1)[0], f"key:{number}", *WORKLOADS[command])
 
         send(count // 5)  # The work that came due during the pause is not counted.
         before = server_cpu_us(backend)
@@ -77,7 +77,7 @@ def main() -> None:
     parser.add_argument("--commands", type=int, default=300, help="of each build in a round")
     options, misses = parser.parse_args(), []
     programs = build(options.baseline), options.comity
-    print(f"{'CPU time in us':20}{'baseline':>10}{'this':>8}{'ratio':>8}  range of the ratio")
+    print(f"{'CPU time in us':26}{'baseline':>10}{'this':>8}{'ratio':>8}  range of the ratio")
     with PostgreSQL(1) as backend, pgbouncer(backend) as pooled_url:
         for route, url in {"direct": backend.url, "PgBouncer": pooled_url}.items():
             with ExitStack() as stack:
@@ -94,7 +94,7 @@ def main() -> None:
                     old, new = map(median, zip(*rounds, strict=True))
                     ratios = [after / before for before, after in rounds]
                     spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-                    print(f"{title:20}{old:10.0f}{new:8.0f}{median(ratios):8.2f}  {spread}", flush=True)
+                    print(f"{title:26}{old:10.0f}{new:8.0f}{median(ratios):8.2f}  {spread}", flush=True)
                     target = MAX_RATIOS.get(command)
                     if target and options.baseline == BASELINE and median(ratios) > target:
                         misses.append(f"{title}: the target is a ratio of {target}")

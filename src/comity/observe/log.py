@@ -23,6 +23,7 @@ WARNINGS = frozenset(
         "audit log cannot be written",
         "disk full, reserve in use",
         "disk stalled",
+        "expiry index is unusable",
         "export is incomplete",
         "backend has other keys",
         "file restored",

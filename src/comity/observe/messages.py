@@ -59,6 +59,7 @@ MESSAGES = {
     "divided anew": "Splitting or merging shards",
     "engine failed": "External backend request failed",
     "backend went back": "External backend was restored or lost writes; flushed caches and aborted watches",
+    "expiry index is unusable": "Cannot build or read an index of TTLs, so expired keys stay longer",
     "engine is back": "External backend is available again",
     "erasing in an engine failed, and is tried again": (
         "Could not delete old data from an external backend; retrying"

@@ -51,6 +51,8 @@ END_STALLED_WRITERS = """DO $$ BEGIN
         AND relation IN (to_regclass('comity_spaces'), to_regclass('comity_rows')));
 EXCEPTION WHEN insufficient_privilege THEN NULL;
 END $$"""
+LIFT_TIMEOUTS = """SELECT set_config(name, '0', false) FROM pg_settings
+    WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout') AND pg_backend_pid() = %s"""
 STALL_CHECK_INTERVAL_S = 10.0
 """How often a connection looks for stalled writers. Even one that blocks no other writer delays vacuum."""
 SERVER_SHARE = 5 / 6
@@ -161,6 +163,18 @@ class Connection:
             self.close()
         self.answered_s = time.monotonic()
         return _decode_rows(results[-1]) if statements else []
+
+    def run_maintenance(self, statement: str) -> None:
+        """Run a statement outside a transaction, for as long as it takes. This lifts the role's timeouts for
+        the session, unless it belongs to a pooler, which reports a process ID of its own.
+        """
+        try:
+            self._libpq.exit_pipeline_mode()
+            self._connection.execute(LIFT_TIMEOUTS, [self._libpq.backend_pid], prepare=False)
+            self._connection.execute(statement.encode(), prepare=False)
+            self._libpq.enter_pipeline_mode()
+        except psycopg.Error as error:
+            raise EngineError(first_line(error)) from None
 
     def close(self) -> None:
         """Disconnect, without waiting for the server."""

@@ -37,6 +37,7 @@ from comity.server.external._postgresql_connection import (
     ReadOnly,
     Unusable,
 )
+from comity.server.external._postgresql_expiry import ExpiryIndexes
 from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
 from comity.server.external._postgresql_functions import Routine, Routines
 from comity.server.external._postgresql_hosts import Hosts
@@ -188,6 +189,7 @@ class PostgreSQL:
         self._pool = Pool(self._hosts.connect)
         self._locks = LockPlanner()
         self._routines = Routines(ROUTINES, PARAMETER_TYPES, self._run)
+        self._indexes = ExpiryIndexes(self._run, self._hosts.connect)
 
     def follow_format(self, cluster_format: int) -> None:
         """Stop making way for releases without key locks, from format 15 on.
@@ -281,6 +283,12 @@ class PostgreSQL:
     ) -> list[Row]:
         """Like `scan`, but cut each value to `size` bytes unless its first byte is one of `whole`."""
         return self._rows(SCAN_HEADERS, space, **keys._asdict(), most=most, size=size, whole=list(whole))
+
+    def _scan_index(
+        self, space: Space, index: str, positions: Range, limit: int
+    ) -> list[tuple[bytes, bytes]] | None:
+        """Find keys with TTLs, for `node.groups.external.indexed_expiry`."""
+        return self._indexes.scan(space, index, positions, limit)
 
     def write(self, space: Space, rows: Sequence[Row]) -> list[bool]:
         """Commit the rows whose stored version is the expected one, and return for each whether it was."""

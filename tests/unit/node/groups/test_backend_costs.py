@@ -89,8 +89,9 @@ class MeteredCluster(BackendCluster):
 
     def call_backend(self, node, engine_call):
         def done(result):
-            if isinstance(result, list):
-                self.received_rows += [row for row in result if isinstance(row, Row)]
+            for part in result if isinstance(result, tuple) else [result]:
+                if isinstance(part, list):
+                    self.received_rows += [row for row in part if isinstance(row, Row)]
             engine_call.done(result)
 
         super().call_backend(node, engine_call._replace(done=done))

@@ -48,6 +48,8 @@ ABOUT_NO_TASK = (
     # The start
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
     *("messages need transactions", "quota is unknown"),
+    # Work that goes on by a slower way
+    "expiry index is unusable",
     # Work that is done
     *("backend went back", "file restored", "siblings dropped", "torn end of the log cut"),
     "kept log is unreadable",  # The segment is given up, and a snapshot replaces it.

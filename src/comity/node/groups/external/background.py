@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
 
 from comity.keyspaces.catalogue import DEFAULT
 from comity.node.groups.external.executor import BackendExecutor
-from comity.node.groups.external.headers import scan_headers
+from comity.node.groups.external.headers import index_scanner, scan_headers
 from comity.node.groups.external.layout import BOOKKEEPING
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Range, Row
+from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Fenced, Range, Row
 from comity.protocols.engine.core import EngineCore
 from comity.replica import LINEARIZABLE, NEVER, KeyOperation
 from comity.store.leaderless.registers import first_deadline, payload_of
@@ -33,15 +34,47 @@ def is_resting(group: KeyedReplica, core: EngineCore) -> bool:
     return is_unused or bool(group.closed_reason) or not group.can_migrate
 
 
+def rest_after_ns(rows: Sequence[Row], expired_count: int) -> int:
+    """Return the pause after a page of rows of which few have expired."""
+    rest_ns = SWEEP_INTERVAL_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
+    return rest_ns if expired_count else rest_ns * (1 + len(rows) // LIVE_ROWS_PER_PAUSE)
+
+
+def delete_expired(group: KeyedReplica, places: Sequence[bytes], done: Callable[[], None]) -> None:
+    """Read the keys of some rows, which deletes what has expired. Then call `done`, whatever the outcome."""
+    left = len(places)
+
+    def on_outcome(_: object) -> None:
+        nonlocal left
+        left -= 1
+        if not left:
+            done()
+
+    for key in [place[PLACE_BYTES:] for place in places]:
+        payload = payload_of(2, [[b"EXISTS", key]], key)
+        group.execute_internal(
+            KeyOperation(key=key, payload=payload, writes=False, level=LINEARIZABLE), on_outcome
+        )
+    if not places:
+        done()
+
+
 class ExpirySweeper:
     """A background task that scans the external backend repeatedly and deletes expired keys, unless the
     backend expires keys itself. It also deletes the expired rows of watches and clients.
 
     It speeds up while at least a tenth of the rows in a page have expired, and slows down while none has.
-    Each node starts at a random position.
+    Each node starts at a random position. It calls `on_indexes` if the driver has indexes.
     """
 
-    def __init__(self, group: KeyedReplica, core: EngineCore, area: Range) -> None:
+    def __init__(
+        self,
+        group: KeyedReplica,
+        core: EngineCore,
+        area: Range,
+        on_indexes: Sequence[Callable[[], None]] = (),
+    ) -> None:
+        self._on_indexes = on_indexes
         self.group, self.core, self.context, self.area = group, core, group.context, area
         self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
         self._next_row_key = area.start + bytes([core.context.stream("sweep").below(256)])
@@ -58,47 +91,41 @@ class ExpirySweeper:
             )
         else:
             is_needless = abilities is not None and abilities.expiry and not abilities.collection_bytes
-        if is_needless or self.group.internal_operations or is_resting(self.group, core):
+        if is_needless or is_resting(self.group, core):
             self._pause()
             return
         self.deadline_ns, keys = NEVER, Range(self._next_row_key, self.area.end)
-        core.ask(lambda engine: scan_headers(engine, space, keys, PAGE_ROWS), self._on_page, self._pause)
+
+        def scan(engine: Engine) -> tuple[list[Row], bool]:
+            return scan_headers(engine, space, keys, PAGE_ROWS), index_scanner(engine) is not None
+
+        core.ask(scan, lambda result: self._on_page(*result), self._pause)
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
             self.core.report_read(str(error))
         self.deadline_ns = self.context.now_ns + SWEEP_INTERVAL_NS
 
-    def _on_page(self, rows: list[Row]) -> None:
+    def _on_page(self, rows: list[Row], has_indexes: bool) -> None:
+        if has_indexes:
+            for callback in self._on_indexes:
+                callback()
         core, space, now_ms = self.core, self.core.space, self.context.wall_ms
         core.report_read("")
         expired = [row for row in rows if 0 < first_deadline(row.value or b"") <= now_ms]
-        rest_ns = SWEEP_INTERVAL_NS * (1 + sum([len(row.value or b"") for row in rows]) // PAGE_BYTES)
-        if not expired:
-            rest_ns *= 1 + len(rows) // LIVE_ROWS_PER_PAUSE
+        rest_ns = rest_after_ns(rows, len(expired))
         many_expired = 10 * len(expired) >= len(rows) and bool(rows or self._next_row_key != self.area.start)
         self._next_row_key = rows[-1].place + b"\0" if rows else self.area.start
 
         def schedule(_: object = None) -> None:
             self.deadline_ns = self.context.now_ns + (FAST_SWEEP_INTERVAL_NS if many_expired else rest_ns)
 
-        def go_on(_: object) -> None:
-            """Schedule the next page, once the deletions of this page's expired keys have finished."""
-            if not self.group.internal_operations:
-                schedule()
-
         if self.area == BOOKKEEPING and expired and core.abilities:
             deletions = [row._replace(value=None) for row in expired[: core.abilities.keys_at_once]]
             self._next_row_key = deletions[-1].place + b"\0"
             core.ask(lambda engine: engine.write(space, deletions), schedule, schedule)
-            return
-        for key in [row.place[PLACE_BYTES:] for row in expired]:  # Reading a key deletes what has expired.
-            payload = payload_of(2, [[b"EXISTS", key]], key)
-            self.group.execute_internal(
-                KeyOperation(key=key, payload=payload, writes=False, level=LINEARIZABLE), go_on
-            )
-        if not expired:
-            schedule()
+        else:
+            delete_expired(self.group, [row.place for row in expired], schedule)
 
 
 class ExternalWatch:

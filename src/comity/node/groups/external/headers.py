@@ -6,10 +6,15 @@ because a driver that wraps or extends another may change the values in its `rea
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from comity.protocols.engine.contract import Engine, Range, Row, Space
 from comity.store.leaderless.registers import KINDS_WITH_FIELD_TTLS, PREVIEW_BYTES, may_have_field_ttls
+
+
+def index_scanner(engine: Engine) -> Callable[..., list[tuple[bytes, bytes]] | None] | None:
+    """Return the driver's unbound method that finds keys with TTLs, if it has one; see `indexed_expiry`."""
+    return vars(type(engine)).get("_scan_index")
 
 
 def read_versions(engine: Engine, space: Space, places: Sequence[bytes]) -> list[Row]:

@@ -26,6 +26,7 @@ from comity.node.groups.external.doubtful_writes import DoubtfulWrites
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
 from comity.node.groups.external.health import HealthCheck
+from comity.node.groups.external.indexed_expiry import IndexSweeper, find_expired_fields, find_expired_keys
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.restore_check import RestoreCheck
 from comity.node.groups.external.scan import ExternalScan
@@ -104,7 +105,13 @@ class ExternalGroup(KeyedReplica):
         self.large_reply_threshold = LARGE_VALUE_BYTES // 4
         self.listings: dict[ExternalScan, None] = {}
         """The KEYS, SCAN, DBSIZE and RANDOMKEY commands in progress, as an ordered set."""
-        self.sweepers = [ExpirySweeper(self, core, area) for area in (ALL_VALUES, BOOKKEEPING)]
+        indexed = [IndexSweeper(self, core, find) for find in (find_expired_keys, find_expired_fields)]
+        starts = [each.start for each in indexed]
+        self.sweepers: list[ExpirySweeper | IndexSweeper] = [
+            ExpirySweeper(self, core, ALL_VALUES, starts),
+            ExpirySweeper(self, core, BOOKKEEPING),
+            *indexed,
+        ]
         self.watcher = ExternalWatch(self, core, self.executor)
         self.awaited = AwaitedKeys(context, core, router)
         self.health_check = HealthCheck(self, core, peers)
