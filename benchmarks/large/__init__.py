@@ -1,0 +1,1 @@
+"""One large store, taken through deletions, a restart, copies and a flush beside steady clients."""
