@@ -1,17 +1,20 @@
 """Each benchmark that feeds no published figure runs once, briefly, so that it cannot break unnoticed."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from benchmarks.__main__ import PARTS
+from benchmarks.large.stages import STAGES
 
 pytestmark = pytest.mark.soak
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = [
+    "aged --passing 1 --rounds 1 --rest-s 2",
     "changes --watchers 2 --writes 10 --sets 1000 --rounds 1",
     "cutover --keys 2000 --hold 1",
     "gossip_collections --requests 20 --rounds 1",
@@ -47,3 +50,12 @@ def test_separate_benchmark_runs_to_its_end(arguments):
     assert "Traceback" not in done.stderr, done.stderr
     assert done.returncode in (0, 1), done.stderr  # 1 is a missed goal, which so short a run cannot judge.
     assert any(map(str.isdigit, done.stdout)), done.stderr
+
+
+def test_large_run_finishes_every_stage_and_can_start_from_its_kept_node(tmp_path):
+    command = f"benchmarks.large {tmp_path} --gb 0.01"
+    for options, stages in (("--keep-loaded", STAGES), ("--stages delete", ["delete"])):
+        done = run(f"{command} {options}")
+        assert "Traceback" not in done.stderr, done.stderr
+        assert re.findall(r"^(\w+): [\d.]+ s", done.stdout, re.MULTILINE) == list(stages), done.stdout
+        assert "the logs and the data" not in done.stdout, done.stdout  # Only a failed stage leaves its data.
