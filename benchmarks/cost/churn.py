@@ -25,8 +25,8 @@ from comity.ops.settled import unsettled_reasons
 from comity.server.node import Node
 from comity.store.persistence.snapshots import SnapshotSender
 
-BUDGET_BYTES = {"call": 2_000_000, "turn": 5_000_000}
-"""The most that the engine may read at once. A view's longest move takes 1.4 MB of these records, and the
+BUDGET_BYTES = {"call": 1_000_000, "turn": 5_000_000}
+"""The most that the engine may read at once. A view's longest move takes 0.4 MB of these records, and the
 lookups for one pipeline take 4.1 MB. Crossing the deleted records of either keyspace exceeds both budgets.
 """
 LASTING_KEYS, SESSIONS, COLLECTIONS = 500, 2000, 40

@@ -15,11 +15,11 @@ import threading
 from types import ModuleType
 
 from comity.server.errors import StartError
-from comity.store.engines import block_cache, compaction, ingesting, rocksdb, tables
+from comity.store.engines import block_cache, compaction, ingesting, rocksdb, tables, view_cursor
 from comity.system.calls import skip_earlier_exit_handlers
 from comity.system.forks import after_fork
 
-IMPORTERS = (block_cache, compaction, ingesting, rocksdb, tables)
+IMPORTERS = (block_cache, compaction, ingesting, rocksdb, tables, view_cursor)
 """The modules that import from rocksdict."""
 
 

@@ -150,9 +150,17 @@ class RocksView:
 
     def _begin_scan(self, start: bytes, end: bytes, may_give_up: bool) -> Iterator[tuple[bytes, bytes]]:
         self._engine.tables.view_was_scanned = True
-        self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
+        self.release_snapshot()  # A view that is scanned may last long.
         self._scan = self._open_cursor().scan(start, end, may_give_up)
         return chain(self._scan, self._check_still_open())
+
+    def release_snapshot(self) -> None:
+        """Leave lookups to the cursor, which is slower. Any thread may call this.
+
+        For a snapshot, compactions keep deleted records. Those of a deleted range then share a table with the
+        deletion, where a seek steps over each of them, and no limit on skipped records stops it.
+        """
+        self._snapshot = None
 
     def _check_still_open(self) -> Scan:
         self._open_cursor()  # A scan that `close` has ended must not seem complete.
@@ -280,8 +288,9 @@ class RocksEngine:
         packed: list[bytes] = []
         only_clears, written = bool(clear) and not puts, 0
         ranges_bytes = min(RANGE_BYTES * len(clear), self._flush_bytes)
+        clears_families = any(starmap(spans_families, clear))
         flush_at_once = ranges_bytes == self._flush_bytes or (
-            self._written_bytes > MAX_CLEARED_BYTES and any(starmap(spans_families, clear))
+            clears_families and self._written_bytes > MAX_CLEARED_BYTES
         )
         remaining = iter(puts)
         piece: list[tuple[bytes, bytes | None]] = []
@@ -310,6 +319,9 @@ class RocksEngine:
             time.sleep(SLICE_PAUSE_SECONDS)
         self._written_bytes += written
         self._unsynced_writes += packed
+        if clears_families:
+            for view in [*self._views]:
+                view.release_snapshot()
         if flush_at_once:
             self._flush_memory_table()
         if only_clears:  # A group was erased, typically after a migration whose buffers are now free.

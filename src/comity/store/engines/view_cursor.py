@@ -6,6 +6,9 @@ upper bound, and moves that bound ahead piece by piece.
 
 A new iterator for each piece would see later writes, even if it were made from a rocksdict snapshot. RocksDB
 instead lets the bound of an iterator change between seeks, because it keeps only a pointer to it.
+
+Unlike `steps.scan_in_steps`, this serves threads that need not pause. It works below encryption, and so can
+also split the keys that expired in the same millisecond.
 """
 
 from __future__ import annotations
@@ -19,8 +22,8 @@ from rocksdict import Rdict, RdictIter
 from comity.store.engines.block_cache import bulk_read_options
 from comity.store.errors import TooManyDeletedError
 
-MAX_SKIPPED_RECORDS = 8192
-"""The most deleted or overwritten records that one move crosses: one or two milliseconds of work."""
+MAX_SKIPPED_RECORDS = 2048
+"""The most deleted or overwritten records that one move crosses. With fewer, pieces cost more."""
 READ_AHEAD_BYTES = 256 << 10
 BOUND_BYTES = 64
 """The fixed length of a bound. Records whose keys agree in this many bytes are crossed in one move."""
