@@ -55,6 +55,13 @@ BACKGROUND_TASKS = (
     SCRUB,
     TRACE_EXPORT,
     BackgroundTask(
+        "flush",
+        "storage stalled",
+        "cannot store writes in time ({}); check the load on its disk and CPUs",
+        "storage resumed",
+        is_logged_once=True,
+    ),
+    BackgroundTask(
         "certificate-reload",
         "certificates cannot be taken up; those of before are in use",
         "cannot load its changed TLS files ({}); correct them before it restarts",

@@ -59,6 +59,7 @@ WARNINGS = frozenset(
         "save ignored",
         "waiting clients interrupted",
         "state engine cannot write, and is tried until it can",
+        "storage stalled",
         "compaction failed and will be retried",
         "the clock of a peer is far ahead",
         "torn end of the log cut",

@@ -153,6 +153,8 @@ MESSAGES = {
     "state engine cannot write, and is tried until it can": "Storage engine cannot write; retrying",
     "state engine failed": "Storage engine failed",
     "state engine writes again": "Storage engine writes resumed",
+    "storage resumed": "Storage engine caught up",
+    "storage stalled": "Commands are waiting for the storage engine",
     "the certificate of this node ends soon: see comity certs renew": (
         "TLS certificate expires soon; run comity certs renew"
     ),

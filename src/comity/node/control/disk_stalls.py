@@ -73,7 +73,7 @@ class DiskStalls:
         """Why a stall keeps this node from serving writes, or an empty string."""
         stall = self.current
         if stall is None or not (stall.blocks_writes or stall.withdrawn):
-            return ""
+            return self.jobs.disk.overdue_flush
         return f"its disk is stalled: {stall.text}"
 
     def recent(self, within_ns: int) -> dict[int, DiskStall]:

@@ -64,6 +64,8 @@ MAX_JOINED_JOBS = 16
 """How many jobs for snapshot chunks may run as one. Each waits for a turn, which is long on a busy node."""
 READ_BURST_NS = 100_000_000
 """For how long snapshot reads may save up their rate."""
+STALL_NS, STALL_CHECK_NS = 5 * SECOND_NS, SECOND_NS
+"""A flush of this age is reported as a stall if applying waits for it, and how often that is checked."""
 SEGMENT_CACHE_NS = 10_000_000_000
 """For how long the segments that were read stay in memory after the last scan has begun."""
 
@@ -127,6 +129,8 @@ class StorageJobs:
     _retry_delay_ns: int = RETRY_NS
     _flushing: bool = False
     _flush_due_ns: int = NEVER
+    _stall_check_ns: int = NEVER
+    """When to check whether applying waits for the flush in progress."""
     _sync_is_wanted: bool = False
     """Whether the next flush must be synced."""
     _decision_waits: int = 0
@@ -383,6 +387,8 @@ class StorageJobs:
         if self.context.now_ns >= self._segment_cache_until_ns:
             self._segment_cache, self._segment_cache_until_ns = None, NEVER
         self._start_due_jobs()
+        if self.context.now_ns >= self._stall_check_ns:
+            self._check_stall()
         self.needs_tick = bool(self._write_error)
         bounds = self.context.bounds
         if self._flush_due_ns == NEVER:
@@ -394,6 +400,12 @@ class StorageJobs:
                 self._measured_at_bytes + bounds.flush_bytes // MEASUREMENTS_PER_FLUSH, bounds.unflushed_bytes
             )
         self._reschedule()
+
+    def _check_stall(self) -> None:
+        self._stall_check_ns = self.context.now_ns + STALL_CHECK_NS
+        if self.at_unflushed_limit and not self._write_error:
+            self._stall_check_ns = NEVER
+            self.disk.on_flush_overdue(self._running[1].kind if self._running else "flush")
 
     def _start_due_jobs(self) -> None:
         bounds = self.context.bounds
@@ -464,10 +476,12 @@ class StorageJobs:
         return sum(group.machine.dirty_bytes() for group in self.replicas.values())
 
     def deadline_ns(self) -> int:
-        """Return when a flush, a retry, a paced snapshot read or the end of the segment cache is due."""
+        """Return when a flush or its check, a retry, a paced read or the end of the segment cache is due."""
         if self._queued_jobs and self._running is None:
             return self._retry_at_ns
-        due_ns = min(NEVER if self._flushing else self._flush_due_ns, self._segment_cache_until_ns)
+        due_ns = min(
+            self._stall_check_ns if self._flushing else self._flush_due_ns, self._segment_cache_until_ns
+        )
         return min(due_ns, self._next_paced_read_ns) if self._paced_reads else due_ns
 
     def _flush(self, sync: bool) -> None:
@@ -475,6 +489,7 @@ class StorageJobs:
         snapshot. With `sync`, the job also makes them durable.
         """
         self._flushing, self._decision_waits = True, 0
+        self._stall_check_ns = self.context.now_ns + STALL_NS
         self._sync_is_wanted &= not sync
         self._flush_due_ns, self._check_at_bytes = NEVER, 0
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
@@ -507,7 +522,8 @@ class StorageJobs:
                 self.engine.sync()
 
         def then() -> None:
-            self._flushing = False
+            self._flushing, self._stall_check_ns = False, NEVER
+            self.disk.on_flush_done()
             self._flushing_bytes = self._measured_at_bytes = 0
             self.resume_applying()
             self._request_flush_check()  # More may have been applied during the flush.

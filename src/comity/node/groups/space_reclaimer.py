@@ -2,6 +2,9 @@
 
 Write traffic rotates the write-ahead log (WAL) and makes RocksDB compact its tables. Deleting data causes
 almost no traffic, so the reclaimer starts both itself.
+
+It compacts a group that has shrunk if the freed space pays for the rewriting. Steady churn frees no space for
+long, so its tombstones are removed within an allowance of written bytes.
 """
 
 from __future__ import annotations
@@ -10,29 +13,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.groups import backlogs
+from comity.node.groups.compaction_queue import CompactionQueue
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.runtime.timers import TimerId
-from comity.observe.background_tasks import COMPACTION
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
 from comity.store.engines import Tables, layout
-from comity.store.errors import EngineError
+from comity.store.engines.garbage import Survey
 from comity.units import SECOND_NS
 
 INTERVAL_NS = 5 * SECOND_NS
 SHORT_INTERVAL_NS = SECOND_NS
 """The timer's interval while old WAL segments are being deleted, and while the disk is full."""
-RETRY_NS = 15 * SECOND_NS
-"""The delay after a failed compaction."""
-PAUSE_FACTOR, MAX_PAUSE_NS = 10, 30 * SECOND_NS
-"""The pause after the last queued compaction, as a multiple of its last step's duration, and the longest such
-pause. There is no pause while the disk is full.
-"""
-MAX_BUSY_WAIT_NS = 120 * SECOND_NS
-"""How long manual compactions wait for a busy engine, unless the disk is full. A manual compaction queues
-behind RocksDB's automatic ones, and meanwhile blocks all other storage jobs, such as flushes and backups.
-"""
 
 MIN_WAL_BYTES = 2 << 20
 """The WAL size up to which the reclaimer does not try to delete segments."""
@@ -51,10 +44,14 @@ logs, and the start of a new segment, in that order.
 
 MIN_GARBAGE_BYTES = 256 << 10
 """The minimum amount of deleted data for which a group is compacted."""
-REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 8, 64
+REWRITE_FACTOR, FULL_DISK_REWRITE_FACTOR = 12, 64
 """How many bytes of SST files a compaction may rewrite for each byte that it frees, normally and on a full
 disk.
 """
+WAL_BYTES_PER_ALLOWED_BYTE, ALLOWED_BYTES_PER_SECOND = 10, 256 << 10
+"""How the allowance for removing tombstones grows: with the clients' writes, and slowly with time."""
+FIRST_ALLOWANCE_BYTES = 16 << 20
+"""The allowance of a node that has just started. It can save up this much, and the size of its SST files."""
 
 
 @dataclass(slots=True)
@@ -70,7 +67,7 @@ class _GroupUsage:
 @dataclass(eq=False)
 class SpaceReclaimer:
     """The background task that deletes old WAL segments, and compacts the SST files of groups that have
-    shrunk or were dropped.
+    shrunk or were dropped, and those with many tombstones.
     """
 
     jobs: StorageJobs
@@ -88,13 +85,11 @@ class SpaceReclaimer:
     """The usage of each group and of each backlog, by range of engine keys."""
     _dropped_groups_queued: int = 0
     """How many of the dropped groups that the WAL lists have been queued for compaction."""
-    _ranges_to_compact: dict[bytes, bytes] = field(default_factory=dict)
-    """The ranges of engine keys to compact, as end -> start."""
-    _compacting: bool = False
-    _retry_ns: int = 0
-    """The earliest time for the next compaction step."""
-    _busy_until_ns: int = 0
-    """When the queued compactions stop waiting for a busy engine, or 0 if none has waited."""
+    _is_surveying: bool = False
+    _allowance_bytes: int = FIRST_ALLOWANCE_BYTES
+    """How much may be written to remove tombstones. It is negative after a cost was underestimated."""
+    _allowance_ns: int = 0
+    """When time was last added to the allowance."""
     _full_compaction_queued: bool = False
     """Whether a compaction of all groups has been queued, to remove garbage left from before the node
     started.
@@ -102,6 +97,8 @@ class SpaceReclaimer:
 
     def __post_init__(self) -> None:
         self.timer = self.jobs.context.timers.register(TimerId.RECLAIMER, self.on_timer)
+        self._compactions = CompactionQueue(self.jobs, self._on_compacted)
+        self._allowance_ns = self.jobs.context.now_ns
 
     def attach_tables(self, tables: Tables) -> None:
         """Start managing the SST files in `tables`, and queue a full compaction if they hold mostly deleted
@@ -114,8 +111,9 @@ class SpaceReclaimer:
         live = sum(usage.size for usage in self._usage.values())
         # Leaderless groups do not store their size, so it is unknown after a restart.
         known = all(group.has_log for group in self.jobs.replicas.values())
-        if known and tables.table_bytes(*layout.ALL_GROUPS) > 2 * live + MIN_WAL_BYTES:
+        if known and tables.survey().size_bytes > 2 * live + MIN_WAL_BYTES:
             self._queue_full_compaction()
+        self._check_soon()
 
     def on_flush_begin(self) -> None:
         """Record each group's logical size as a flush begins, and schedule the next check for reclaimable
@@ -126,6 +124,9 @@ class SpaceReclaimer:
             self.tables.is_bulk_loading |= self.is_receiving_migration()
         elif self.jobs.wal.size <= MIN_WAL_BYTES and not backlogs.are_in_use(self.jobs.replicas.values()):
             return
+        self._check_soon()
+
+    def _check_soon(self) -> None:
         self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
 
     def on_new_segment(self) -> None:
@@ -133,7 +134,7 @@ class SpaceReclaimer:
         wal = self.jobs.wal
         if wal.kept is not None and wal.segment_count:
             self.jobs.limit_segments()
-            self.timer.advance(self.jobs.context.now_ns + self._interval_ns)
+            self._check_soon()
 
     def on_timer(self) -> None:
         """Run the next step of shortening the WAL and of compacting the tables."""
@@ -162,12 +163,11 @@ class SpaceReclaimer:
                 self.tables.is_bulk_loading = False
                 jobs.add("sync", jobs.engine.sync, lambda: None)
             self._measure_backlogs()
-            self._find_garbage(self.tables, full)
-            self._compact(self.tables)
+            self._allowance_bytes += written // WAL_BYTES_PER_ALLOWED_BYTE
+            self._survey(self.tables)
         if (
             self._wal_passes_left
             or has_backlogs
-            or self._ranges_to_compact
             or jobs.wal.size > MIN_WAL_BYTES
             or (self.tables and (full or self.tables.is_bulk_loading))
         ):
@@ -229,7 +229,7 @@ class SpaceReclaimer:
             if successor.left_garbage:
                 successor.left_garbage = False
                 self.jobs.write_backlog(group)
-                self._queue_compaction(*layout.backlog_range(group.number))
+                self._compactions.add(*layout.backlog_range(group.number))
 
     def _record_usage(self, keys: tuple[bytes, bytes], size: int, absolute: bool) -> None:
         peak = max(size, self._usage[keys].peak) if keys in self._usage else size
@@ -237,18 +237,30 @@ class SpaceReclaimer:
 
     def _queue_full_compaction(self) -> None:
         self._full_compaction_queued = True
-        self._queue_compaction(*layout.ALL_GROUPS)
+        self._compactions.add(*layout.ALL_GROUPS)
 
-    def _queue_compaction(self, start: bytes, end: bytes) -> None:
-        self._ranges_to_compact[end] = start
+    def _survey(self, tables: Tables) -> None:
+        """List the tables in the storage engine's thread, and then start the compactions that pay off."""
+        if self._is_surveying:
+            return
+        self._is_surveying = True
+        found: list[Survey] = []
 
-    def _find_garbage(self, tables: Tables, full: bool) -> None:
+        def then() -> None:
+            self._is_surveying = False
+            self._find_garbage(found[-1], bool(self.jobs.disk.problems))
+            self._find_tombstones(found[-1])
+            self._compactions.run(tables)
+
+        self.jobs.add("compact", lambda: found.append(tables.survey()), then)
+
+    def _find_garbage(self, survey: Survey, full: bool) -> None:
         """Queue compactions for dropped and shrunken groups, and for everything if the disk is `full`."""
         if full and not self._full_compaction_queued:
             self._queue_full_compaction()
         forgotten = self.jobs.wal.forgotten_groups
         for number in forgotten[self._dropped_groups_queued :]:
-            self._queue_compaction(*layout.group_range(number))
+            self._compactions.add(*layout.group_range(number))
         self._dropped_groups_queued = len(forgotten)
         factor = FULL_DISK_REWRITE_FACTOR if full else REWRITE_FACTOR
         for keys, usage in self._usage.items():
@@ -257,67 +269,25 @@ class SpaceReclaimer:
                 continue
             # The tables of a small group may hold mostly data of other groups.
             halved = usage.absolute and freed >= max(usage.size, MIN_WAL_BYTES)
-            if halved or freed * factor >= tables.table_bytes(*keys):
+            if halved or freed * factor >= survey.table_bytes(*keys):
                 usage.peak = usage.size
-                self._queue_compaction(*keys)
+                self._compactions.add(*keys)
 
-    def _compact(self, tables: Tables) -> None:
-        """Queue one step of a compaction. Flushes run between the steps."""
-        context = self.jobs.context
-        if (
-            self._compacting
-            or not self._ranges_to_compact
-            or context.stopping
-            or context.now_ns < self._retry_ns
-        ):
+    def _find_tombstones(self, survey: Survey) -> None:
+        """Queue the best stretch of tombstones that the allowance covers, unless other work is queued."""
+        now_ns = self.jobs.context.now_ns
+        earned = ALLOWED_BYTES_PER_SECOND * (now_ns - self._allowance_ns) // SECOND_NS
+        self._allowance_bytes = min(self._allowance_bytes + earned, FIRST_ALLOWANCE_BYTES + survey.size_bytes)
+        self._allowance_ns = now_ns
+        if not survey.stretches or not self._compactions.is_empty:
             return
-        if not self.jobs.disk.problems and tables.poll_busy():
-            self._busy_until_ns = self._busy_until_ns or context.now_ns + MAX_BUSY_WAIT_NS
-            if context.now_ns < self._busy_until_ns:
-                self.timer.advance(context.now_ns + self._interval_ns)
+        self._check_soon()
+        for stretch in survey.stretches:
+            if stretch.cost_bytes <= self._allowance_bytes:
+                self._compactions.add(stretch.start, stretch.end, is_for_tombstones=True)
                 return
-        end, began_ns = next(iter(self._ranges_to_compact)), context.now_ns
-        step = _CompactionStep(tables.compact, self._ranges_to_compact.pop(end), end)
 
-        def then() -> None:
-            self._compacting = False
-            if step.start < end:
-                self._ranges_to_compact.setdefault(end, step.start)  # A newer request covers the whole range.
-            if not self._ranges_to_compact:
-                self._busy_until_ns = 0
-                context.events.failing_tasks.end(COMPACTION)
-            if step.error:
-                context.log_event("compaction failed and will be retried", error=step.error)
-                self._retry_ns = context.now_ns + RETRY_NS
-                self.timer.advance(self._retry_ns)
-            elif not self._ranges_to_compact and not self.jobs.disk.problems:
-                pause_ns = min(PAUSE_FACTOR * (context.now_ns - began_ns), MAX_PAUSE_NS)
-                self._retry_ns = context.now_ns + pause_ns
-            self._compact(tables)
-
-        self._compacting = True
-        self.jobs.add("sync", self.jobs.engine.sync, lambda: None)  # Reopens the engine after a failure.
-        self.jobs.add("compact", step.run, then)
-
-
-@dataclass(slots=True)
-class _CompactionStep:
-    """One step of a compaction. It advances `start` or sets `error`."""
-
-    compact: Callable[[bytes, bytes], bytes]
-    start: bytes
-    end: bytes
-    error: str = ""
-
-    def run(self) -> None:
-        """Compact the next part of the range, in the storage engine's thread.
-
-        An error other than corruption is recorded instead of raised, so that the job queue does not retry the
-        step. The flush queued behind it may contain the deletions that free disk space.
-        """
-        try:
-            self.start = self.compact(self.start, self.end)
-        except EngineError as error:
-            if error.damage:
-                raise
-            self.error = error.what
+    def _on_compacted(self, charged_bytes: int) -> None:
+        self._allowance_bytes -= charged_bytes
+        if self._compactions.is_empty:
+            self._check_soon()

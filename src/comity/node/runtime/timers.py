@@ -62,6 +62,7 @@ class TimerId(IntEnum):
     BACKUP_BARRIER = auto()
     EXPORTS = auto()
     RECLAIMER = auto()
+    COMPACTION = auto()
     REPAIR = auto()
     ACL_EXPIRY = auto()
     TIMEOUT_EXTENSION = auto()

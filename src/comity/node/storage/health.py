@@ -44,6 +44,8 @@ class DiskHealth:
     """The error message for each current degraded condition (WAL failure, stalled engine, full disk). Empty
     while the disk is healthy.
     """
+    overdue_flush: str = ""
+    """Why commands have been waiting for a flush for seconds, or an empty string. They are not rejected."""
     fsyncs_ns: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=FSYNC_SAMPLES))
     """The (end time, duration) of the most recent WAL writes."""
     writing_since_ns: int = 0
@@ -122,6 +124,17 @@ class DiskHealth:
     def on_engine_recovered(self) -> None:
         """Record that the storage engine can write again."""
         self._clear_problem(ENGINE_STALLED)
+
+    def on_flush_overdue(self, job_kind: str) -> None:
+        """Record that applying has paused for a flush that takes too long, while a job of this kind runs."""
+        self.overdue_flush = f"commands are waiting for a slow {job_kind} job of the storage engine"
+        self.context.log_event("storage stalled", reason=self.overdue_flush)
+
+    def on_flush_done(self) -> None:
+        """Record the end of a flush."""
+        if self.overdue_flush:
+            self.overdue_flush = ""
+            self.context.log_event("storage resumed")
 
     def on_space_low(self, reason: str) -> None:
         """Record that the disk is full and the ballast file was released, and transfer all leaderships if

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+from comity.store.engines.garbage import Survey
+
 ROCKSDB_THREADS = "rocksdb:"
 """The start of the names of RocksDB's background threads, which run all flushes and compactions."""
 MAX_SKIPPED_RECORDS = 256
@@ -101,14 +103,31 @@ class Tables(Protocol):
     one rewrites the most recently copied keys. A change takes effect at the next sync.
     """
 
-    def table_bytes(self, start: bytes, end: bytes) -> int:
-        """Return the size of the files that may hold keys in the range [start, end)."""
+    is_reclaiming: bool
+    """Whether compactions of deleted data are queued or running. Writes then do not wait for compactions."""
+    compacted_bytes: int
+    """The size of the files that manual compactions have written."""
+
+    def survey(self) -> Survey:
+        """Return the current files. This may list them all, so the event loop should not call it often."""
 
     def poll_busy(self) -> bool:
-        """Return whether `compact` would have to wait for the engine's own compactions, or a snapshot has
-        been read since the last call.
+        """Return whether a compaction would have to wait for the engine's own, or a snapshot has been read
+        since the last call.
         """
 
-    def compact(self, start: bytes, end: bytes) -> bytes:
-        """Compact a bounded first part of the range, and return the key at which to continue (`end` when
-        done). This counts as a write: no other write may be in progress."""
+    def begin_compaction(self, start: bytes, end: bytes, rewrites_last_level: bool = False) -> None:
+        """Start compacting a bounded first part of the range in the background. This call counts as a write,
+        and `end_compaction` must follow it even if it fails.
+
+        Files of the last level that no others overlap keep their tombstones, unless it `rewrites_last_level`.
+        """
+
+    @property
+    def is_compacting(self) -> bool:
+        """Whether `end_compaction` would have to wait."""
+
+    def end_compaction(self) -> bytes | None:
+        """Wait for the compaction, and return the key at which to continue (its `end` when done), or None if
+        a reopening has cancelled it. This counts as a write.
+        """

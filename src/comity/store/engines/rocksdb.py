@@ -2,7 +2,7 @@
 
 comity's WAL already holds every change, so a second one would write the same bytes twice. This is safe
 because memtables reach the disk only between whole writes: they never fill up, and only `write`, `sync` and
-`compact` flush them. After a crash the database therefore reflects a whole write, identified by its applied
+`tables` flush them. After a crash the database therefore reflects a whole write, identified by its applied
 index.
 
 After a failed file write (a full disk, or no file descriptors), RocksDB becomes read-only and often never
@@ -210,7 +210,7 @@ class RocksEngine:
         """One item for each `get_many` in progress. Unlike a counter, a list needs no lock."""
         self._is_reopening = False
         """Whether other threads must not read, because the unsynced writes have yet to be replayed."""
-        self.tables = RocksTables(self._writable_database, self._enter_read_only)
+        self.tables = RocksTables(self._writable_database, self._enter_read_only, self.sync)
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
         self._write_options.no_slowdown = True
@@ -293,7 +293,7 @@ class RocksEngine:
             clears_families and self._written_bytes > MAX_CLEARED_BYTES
         )
         remaining = iter(puts)
-        piece: list[tuple[bytes, bytes | None]] = []
+        piece = self.tables.dividers(clear) if clear else []
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
             size = _size_of(piece)
             if written <= self._flush_bytes < written + size:
@@ -334,7 +334,7 @@ class RocksEngine:
 
     def _flush_memory_table(self) -> None:
         self.sync()
-        self._compaction.throttle(self._require_database(), self.tables.is_bulk_loading)
+        self.tables.throttle(self._require_database())
 
     def _write(self, batch: WriteBatch) -> None:
         database = self._writable_database()
@@ -559,7 +559,6 @@ def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy,
     options.set_recycle_log_file_num(0)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
-    options.set_skip_stats_update_on_db_open(True)
     options.set_max_open_files(open_tables)
     options.set_paranoid_checks(True)
     # Otherwise closing a view deletes the tables that only it needed, while the GIL is held.

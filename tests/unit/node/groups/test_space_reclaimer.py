@@ -5,11 +5,12 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node.groups.space_reclaimer import MAX_BUSY_WAIT_NS
+from comity.node.groups.compaction_queue import MAX_BUSY_WAIT_NS
 from comity.store.engines import layout
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import EngineError
@@ -19,8 +20,10 @@ KEYS, VALUE_BYTES = 40, 200_000
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path, monkeypatch) -> Iterator[Cluster]:
     """Yield a single-node cluster that stores its state in RocksDB."""
+    # Time is virtual here, so it must not pass while a real compaction runs.
+    monkeypatch.setattr("comity.store.engines.tables.RocksTables.is_compacting", False)
     cluster = Cluster(1)
     cluster.kill(1)
     engine = cluster.engines[1] = RocksEngine(str(tmp_path))
@@ -126,12 +129,12 @@ def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: C
 def test_a_failed_compaction_does_not_block_flushes_and_is_retried(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(start: bytes, end: bytes) -> bytes:
+    def fail(*_) -> None:
         raise EngineError("the disk is full", "test", "free some space", full=True)
 
     fill(cluster, "")
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.engines[1].tables, "compact", fail)
+        patch.setattr(cluster.engines[1].tables, "begin_compaction", fail)
         assert cluster.call(1, ("FLUSHALL",)) == OK
         cluster.run(12_000)
         assert any(event.startswith("compaction failed") for _, event, _ in cluster.notes)
@@ -163,3 +166,52 @@ def test_writes_survive_a_crash_of_all_nodes_after_the_wal_was_shortened() -> No
     cluster.elect()
     assert cluster.call(1, ("INCR", "count"), within_ms=500) == b":%d\r\n" % (count + 1)
     assert cluster.call(1, ("DBSIZE",), within_ms=500) == b":%d\r\n" % (KEYS + 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_allowance", [True, False])
+def test_steady_churn_is_cleaned_within_the_allowance(cluster: Cluster, monkeypatch, has_allowance) -> None:
+    monkeypatch.setattr("comity.store.engines.garbage.MIN_TOMBSTONES", 100)
+    tables = cluster.engines[1].tables
+    if not has_allowance:
+        cluster.hosts[1].reclaimer._allowance_bytes = -(1 << 30)
+    for turn in range(4):
+        words = [word for number in range(200) for word in (f"{turn}:{number}", "value")]
+        assert cluster.call(1, ("MSET", *words)) == OK
+        cluster.call(1, ("DEL", *(f"{turn - 1}:{number}" for number in range(200))))
+        cluster.hosts[1].jobs.sync()
+        cluster.run(100)
+    cluster.run(20_000)
+    assert (sum(table.tombstones for table in tables.survey().tables) < 100) == has_allowance
+    assert cluster.call(1, ("DBSIZE",)) == b":200\r\n"
+
+
+@pytest.mark.slow
+def test_flushes_continue_during_a_long_compaction(cluster: Cluster, monkeypatch) -> None:
+    fill(cluster, "")
+    monkeypatch.setattr("comity.store.engines.tables.RocksTables.is_compacting", True)
+    assert cluster.call(1, ("FLUSHALL",)) == OK
+    cluster.run(20_000)
+    assert cluster.call(1, ("SET", "a", 1)) == OK
+    cluster.run(6000)
+    assert cluster.engines[1].tables._step is not None
+    assert not cluster.hosts[1].default.machine.dirty_bytes()
+
+
+@pytest.mark.slow
+def test_stalled_flush_is_in_the_log_and_the_health(cluster: Cluster, monkeypatch) -> None:
+    host = cluster.hosts[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(host.jobs, "_running", (0, SimpleNamespace(kind="snapshot")))  # It never ends.
+        host.jobs.sync()
+        cluster.run(7000)
+        assert host.health()[0]
+        host.jobs.on_applied(host.context.bounds.unflushed_bytes)
+        cluster.run(12_000)
+        assert not host.health()[0]
+        assert "slow snapshot job" in host.status()["failing_tasks"]["flush"]
+    host.jobs.retry_now()
+    cluster.run(1000)
+    assert host.health()[0]
+    events = [event for _, event, _ in cluster.notes if event.startswith("storage ")]
+    assert events == ["storage stalled", "storage resumed"]
