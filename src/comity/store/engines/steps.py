@@ -33,9 +33,12 @@ def scan_in_steps(
     """Yield what `engine.scan` does, and a gap after each window that held only deleted records."""
     limit = _number(end) + 1
     width, failures, is_measured = 0, 0, False
+    last: bytes | None = None
     while start < end:
         stop = _window_end(start, width, end) if width else end
-        scan = engine.scan_bounded(start, stop, fills_cache) if width != 1 else engine.scan(start, stop)
+        # Neighbouring windows share blocks, which each would otherwise read again, with their read-ahead.
+        is_cached = fills_cache or (width > 0 and last is None)
+        scan = engine.scan_bounded(start, stop, is_cached) if width != 1 else engine.scan(start, stop)
         last = None
         try:
             for record in scan:
