@@ -84,16 +84,17 @@ def test_eviction_leaves_a_range_of_deleted_keys_without_crossing_it(aged):
     assert set(victims.versions) <= set(KEYS[-2000:])
 
 
+@pytest.mark.parametrize("kept", [10, 10_000])
 @pytest.mark.parametrize("version", [WITH_INDEXING_WINDOWS - 1, WITH_INDEXING_WINDOWS])
-def test_an_index_build_stops_among_deleted_keys_at_the_same_place_on_all_replicas(aged, version):
-    replica = aged(kept=10_000, format=version)
+def test_an_index_build_stops_among_deleted_keys_at_the_same_place_on_all_replicas(aged, version, kept):
+    replica = aged(kept, format=version)
     replica.run([b"HSET", b"", b"a", b"x"], [b"HSET", b"line\nbreak", b"a", b"x"])
     definition = Definition(1, b"index", "HASH", (b"",), (Field(b"a", b"a", "TAG", b","),))
     replica.run(configure_command(1, [definition]))
     index, other = replica.machine.context.search_indexes[1], Replica(replica.log)
     other.catch_up()
     assert other.machine.context.search_indexes[1].next_position == index.next_position
-    has_crossed = index.next_position > int.from_bytes(xxh3_64_digest(KEYS[10_000]))
+    has_crossed = index.is_complete or index.next_position > int.from_bytes(xxh3_64_digest(KEYS[-kept]))
     assert has_crossed == (version < WITH_INDEXING_WINDOWS)
     while not index.is_complete:
         replica.run()

@@ -44,6 +44,8 @@ MIN_STEP_VISITS, STEP_VISITS_PER_COMMAND = 400, 20
 """The work of background indexing in an entry for which clients are waiting."""
 SCANNED_KEY_VISITS = 4
 SCANNED_BYTES_PER_VISIT = 1 << 10
+DELETED_KEYS_PER_STEP, MAX_STEPS_FOR_DELETED = 8192, 1024
+"""A build takes one step for this many keys that the group has ever deleted, up to this many steps."""
 WORN_OUT_ROW = LAST_ROW - (1 << 28)
 """Row numbers are never reused, so an index that has reached this one is built anew."""
 
@@ -276,11 +278,13 @@ def _window_end(context: CommandContext, start: int, max_visits: int) -> int | N
     """Return the hash at which a step over existing keys ends at the latest, or None for the last one.
 
     Deleted keys are work too, but each replica holds other ones. So the step covers only as many hashes as
-    twice the keys that it can visit would have if they were spread evenly.
+    twice the keys that it can visit would have if they were spread evenly, and fewer after many deletions.
     """
     if context.format < WITH_INDEXING_WINDOWS:
         return None
-    end = start + (2 * max_visits << 64) // (SCANNED_KEY_VISITS * max(1, context.keys))
+    steps = min(context.deletions.approximate_count // DELETED_KEYS_PER_STEP, MAX_STEPS_FOR_DELETED)
+    width = (2 * max_visits << 64) // (SCANNED_KEY_VISITS * max(1, context.keys))
+    end = start + min(width, (1 << 64) // (1 + steps) + 1)
     return None if end >> 64 else end
 
 

@@ -218,6 +218,11 @@ class Deletions:
         return False
 
     @property
+    def approximate_count(self) -> int:
+        """About how many keys were ever deleted one by one. It is the same on all replicas."""
+        return self._open_number * BLOCK_KEYS
+
+    @property
     def _open_number(self) -> int:
         return self._full[-1].number + 1 if self._full else 0
 
