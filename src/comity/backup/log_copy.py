@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -275,7 +276,8 @@ class LogCopy:
             if renewal.index <= renewal.last_index_by_term.get(renewal.term, 0):
                 self.base, self.snapshot = Base(renewal.first_pack, self._snapshot_serial), None
             else:  # The snapshot includes entries that were lost with an asynchronous primary.
-                renewal.done, renewal.stalled_since_s = False, self.nodes.now_s() - STALL_TIMEOUT_S
+                renewal.done, renewal.retry_s = False, self.nodes.now_s()
+                renewal.stalled_since_s = -math.inf
 
     @property
     def snapshot_pending(self) -> bool:
@@ -323,7 +325,8 @@ class LogCopy:
         replicas = self._replicas
         if not renewal.cursor and renewal.source not in replicas:
             renewal.source, renewal.stalled_since_s = replicas[0], 0.0
-        elif renewal.stalled_since_s and self.nodes.now_s() >= renewal.stalled_since_s + STALL_TIMEOUT_S:
+        elif renewal.stalled_since_s and renewal.retry_s >= renewal.stalled_since_s + STALL_TIMEOUT_S:
+            # The time of the last failure counts: a pause for uploads says nothing about the replica.
             renewal.source = min([at for at in replicas if at > renewal.source] or replicas)
             renewal.cursor, renewal.stalled_since_s = b"", 0.0
         return ReadSnapshot(

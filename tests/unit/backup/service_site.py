@@ -26,8 +26,8 @@ TICK_MS = 20
 class Site:
     """A node and its backup target. `service` and `has_exited` belong to the backup that was started last."""
 
-    def __init__(self, path, **options):
-        self.backup = start_backup(count=1, bounds=NodeLimits(snapshot_chunk_bytes=2000), **options)
+    def __init__(self, path, bounds=None, **options):
+        self.backup = start_backup(count=1, bounds=bounds or NodeLimits(snapshot_chunk_bytes=2000), **options)
         self.world = EventLoop()
         self.runtime = runtime = SimulatedRuntime(self.world, Machine("a"), SeededRng(1, "site"))
         runtime.now_s = self.backup.now_s

@@ -15,6 +15,7 @@ from comity.node import NodeLimits
 from comity.node.commands.backup import fetch as backup_fetch
 from comity.node.commands.backup import session as backup_session
 from comity.node.runtime.messages.backup import Changed, ContinueSnapshot, Read, ReadSnapshot, ScanKeys
+from comity.replica import TransferLeadership
 from comity.store.leaderless import keyed_store
 
 pytestmark = pytest.mark.slow
@@ -102,6 +103,25 @@ def test_snapshot_starts_over_if_its_source_cannot_finish_it(monkeypatch, fault)
     flow.is_blocked = bool
     assert restored(backup) == data
     assert any(isinstance(each, ReadSnapshot) and not each.cursor for _, each in backup.asked)
+
+
+@pytest.mark.parametrize("trouble", ["new leaders", "lost reply before a pause"])
+def test_snapshot_continues_after_short_trouble(trouble):
+    backup, data = with_large_snapshots(3)
+    cluster, flow, send = backup.cluster, backup.taker.transfer, backup.send
+    flow.is_blocked = lambda: any(isinstance(each, ContinueSnapshot) for _, each in backup.asked)
+    if trouble != "new leaders":
+        lose_replies(backup, lambda _, each: isinstance(each, ContinueSnapshot))
+    assert not backup.once()
+    (source,) = {node for node, each in backup.asked if isinstance(each, ContinueSnapshot)}
+    if trouble == "new leaders":
+        cluster.hosts[cluster.elect()].administer("default", TransferLeadership(source), lambda _: None)
+    cluster.run(6000)
+    assert (cluster.elect() == source) == (trouble == "new leaders")
+    backup.asked.clear()
+    backup.send, flow.is_blocked = send, bool
+    assert restored(backup) == data
+    assert not any(isinstance(each, ReadSnapshot) and not each.cursor for _, each in backup.asked)
 
 
 def test_backup_opens_no_more_snapshots_than_a_node_keeps(monkeypatch):

@@ -271,6 +271,8 @@ class BackupCommands(Commands):
         is_outdated = _release_of(reported.version) < _release_of(__version__)
         reported = msgspec.structs.replace(reported, is_outdated=is_outdated)
         self._backup_reader, self._progress, self._progress_ns = reader, reported, now_ns
+        if reported.waiting_bytes and self._backup_session is not None:
+            self._backup_session.uploading_ns = now_ns
         return self._backup_session
 
     def _get_catalogue(self, reader: Hashable, request: backup_messages.GetCatalogue) -> Greeting:

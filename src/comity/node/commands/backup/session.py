@@ -40,7 +40,11 @@ _Replica = TypeVar("_Replica", bound=LocalReplica)
 READ_TIMEOUT_NS = 1500 * MILLISECOND_NS
 """The time after which a `Read` request is answered with the values that have arrived so far."""
 SNAPSHOT_IDLE_NS = 60 * SECOND_NS
-"""A snapshot is closed when it has not been read for this long."""
+"""A snapshot is closed when it has not been read for this long, unless its reader waits for uploads."""
+SNAPSHOT_HOLD_NS = 2 * 3600 * SECOND_NS
+"""The limit for a reader that waits: an hour without its target, and another to upload what has piled up. An
+open snapshot keeps the engine from reclaiming space.
+"""
 REPLY_LATER = object()
 """What a request handler returns if it delivers the reply itself, later."""
 
@@ -97,6 +101,8 @@ class BackupSession:
     def __post_init__(self) -> None:
         self.buffer = self.context.backup_buffers.open()
         self.last_request_ns = self.context.now_ns
+        self.uploading_ns = 0
+        """When the reader last reported segments that await their upload."""
         self._changes: dict[int, _ChangedKeys] = {}
         """The keys written since the last `Changed` request, for each group in which all are known."""
         self._last_changed_request: dict[int, int] = {}
@@ -139,10 +145,12 @@ class BackupSession:
                 self._end_read(reading)
         self.timer.advance(min(self._reads.values(), default=NEVER))
         for group, snapshot in list(self._snapshots.items()):
-            if self.context.now_ns >= snapshot.read_ns + SNAPSHOT_IDLE_NS:
+            idle_ns = max(snapshot.read_ns, self.uploading_ns) + SNAPSHOT_IDLE_NS
+            until_ns = min(idle_ns, snapshot.read_ns + SNAPSHOT_HOLD_NS)
+            if self.context.now_ns >= until_ns:
                 self._close_snapshot(group)
             else:
-                self.timer.advance(snapshot.read_ns + SNAPSHOT_IDLE_NS)
+                self.timer.advance(until_ns)
 
     def _end_read(self, reading: Callable[[], None]) -> None:
         """Answer a `Read` request that is still pending with the values that have been read so far."""
