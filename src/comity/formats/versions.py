@@ -29,7 +29,8 @@ format what is new in it
        runs are ordered by log position
 16     replicas and cursors can tell two histories apart; the version of a key in a
        backend depends on its content; relays mark the errors of scripts;
-       a step of an index build covers a limited range of hashes
+       a step of an index build covers a limited range of hashes;
+       urgent moves of leaders are announced
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -176,6 +177,7 @@ WITH_FEED_DIGESTS = 16
 WITH_CONTENT_VERSIONS = 16
 WITH_SCRIPT_FAILURES = 16
 WITH_INDEXING_WINDOWS = 16
+WITH_URGENT_MOVES = 16
 
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""

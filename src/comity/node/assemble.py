@@ -674,6 +674,7 @@ class Components:
             **self.scrubber.peer_handlers(),
             **self.repairs.peer_handlers(),
             messages.KIND_ALIVE: ignore,
+            messages.KIND_URGENT_MOVE: keyspaces.on_urgent_move,
             messages.KIND_LARGE_REQUEST: decoding_handler(
                 messages.LargeRequest,
                 lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),

@@ -9,7 +9,7 @@
 All modules, by subject:
 
     The catalogue          metadata_group, stored_catalogue, reconciler, confirmations, write_drain
-    Failures and views     controller, heartbeats, broken_links, disk_stalls, reconfiguration
+    Failures and views     controller, heartbeats, broken_links, disk_stalls, reconfiguration, leader_moves
     Admitting members      cluster_key, join_tokens, gateway_roles
     Lost and old disks     identities, incarnations, old_copies
     Creating keyspaces     static_keyspaces, database_creation, namesakes

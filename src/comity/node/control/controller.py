@@ -31,6 +31,7 @@ from comity.keyspaces.progress import is_reconfiguring
 from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
 from comity.node.control.broken_links import BrokenLinks
 from comity.node.control.feed_activation import FeedActivation
+from comity.node.control.leader_moves import announce_urgent_move
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
@@ -111,6 +112,8 @@ class Controller:
     """
     _leader_transfer_ns: int = 0
     """When this node last handed over its leaderships because of a gray failure."""
+    _urgent_moves_ns: int = 0
+    """When to tell the other nodes with a gray failure again that their handovers must not wait."""
     _last_join_ns: int = -NEVER
     """When a group last began to add replicas."""
     _cut_off_ns: int = -NEVER
@@ -267,7 +270,7 @@ class Controller:
         self.broken_links.update(now_ns, {node: self.reports[node] for node in judged})
         avoided = tuple(node for node in self.gray_failures.nodes_to_avoid(now_ns) if node in members)
         if avoided != self.degraded_nodes:
-            self.degraded_nodes = avoided
+            self.degraded_nodes, self._urgent_moves_ns = avoided, now_ns
             self._checked_members = None
             for finding in self.gray_failures.findings(now_ns):
                 self.context.log_event(
@@ -276,6 +279,10 @@ class Controller:
         if self.context.node in avoided and now_ns - self._leader_transfer_ns > LEADER_TRANSFER_INTERVAL_NS:
             self._leader_transfer_ns = now_ns
             self.router.transfer_leaderships()
+        if avoided and now_ns >= self._urgent_moves_ns:
+            self._urgent_moves_ns = now_ns + LEADER_TRANSFER_INTERVAL_NS
+            for node in filter(self.peers.up.__contains__, avoided):
+                announce_urgent_move(self.context, node)
 
     def _members_may_be_busy(self, members: Iterable[int]) -> bool:
         """Return whether a very large request can explain the silence of all members not known as dead."""

@@ -32,6 +32,7 @@ from comity.node.control.identities import DirectoryIdentities
 from comity.node.control.incarnations import Incarnations
 from comity.node.control.index_activation import IndexActivation
 from comity.node.control.index_expiry import IndexExpiry
+from comity.node.control.leader_moves import LeaderMoves, announce_urgent_move
 from comity.node.control.memory_limits import MemoryLimits
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds
@@ -109,6 +110,7 @@ class CatalogueReconciler:
         self.stemming = Stemming(context, metadata, self.peers)
         self._machine = self.stemming.machine
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
+        self._leader_moves = LeaderMoves(context)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.stored = StoredCatalogue(context, router, self.peers, self.factory.jobs)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router, self.stored.is_synced)
@@ -719,7 +721,21 @@ class CatalogueReconciler:
         for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled_groups).values():
             group = self.router.replicas.get(keyspace.number)
             if group is not None and group.has_log and not group.uses_views:
-                follow_view(group, keyspace, self.metadata.members, stable_peers)
+                follow_view(group, keyspace, self.metadata.members, stable_peers, self._leader_moves.postpone)
+
+    def hasten_leader_move(self, group: GroupSpec, leader: int) -> None:
+        """Tell a group's replicas that the move of its leadership to `leader` must not wait."""
+        for node in group.view.everyone():
+            if node == self.context.node:
+                self._leader_moves.make_urgent(group.number, leader)
+                self._full_check_ns = 0
+            elif node in self.peers.up:
+                announce_urgent_move(self.context, node, group.number, leader)
+
+    def on_urgent_move(self, peer: int, group: int, body: bytes | memoryview) -> None:
+        """Handle an `UrgentMove`."""
+        self._leader_moves.make_urgent(group, messages.decode(messages.UrgentMove, body).leader)
+        self._full_check_ns = 0
 
     # -- reporting
 

@@ -8,7 +8,7 @@ The group's own log remains authoritative, so following a view late, twice or ne
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.groups.local import LogReplicaBase
@@ -24,18 +24,24 @@ from comity.replica import (
 
 
 def follow_view(
-    group: LogReplicaBase, keyspace: GroupSpec, cluster: Members, stable_peers: Collection[int]
+    group: LogReplicaBase,
+    keyspace: GroupSpec,
+    cluster: Members,
+    stable_peers: Collection[int],
+    postpone: Callable[[LogReplicaBase, int], bool] = lambda *_: False,
 ) -> None:
     """Start the next membership change towards the group's view, if this replica is the leader.
 
     Once the membership matches, transfer leadership to the preferred (first) node if it is among the stably
     connected peers. The transfer waits for new replicas, because a leadership gap costs more during catch-up.
+    It also waits while `postpone` returns True for the group and that node.
     """
     if group.is_leader and not group.admin_operations:
         operation = next_membership_change(group.core.members, keyspace, cluster)
         preferred = keyspace.nodes[0]
         eligible = preferred in stable_peers and preferred in group.core.members.voters
-        if operation is None and eligible and set(keyspace.view.nodes) == set(keyspace.nodes):
+        is_due = operation is None and eligible and set(keyspace.view.nodes) == set(keyspace.nodes)
+        if is_due and not postpone(group, preferred):
             operation = TransferLeadership(preferred)
         if operation is not None:
             group.administer(operation, _ignore_outcome)

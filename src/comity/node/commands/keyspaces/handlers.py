@@ -583,6 +583,9 @@ class KeyspaceCommands(Commands):
         def holds(catalogue: Catalogue) -> bool:
             return not remaining(catalogue)
 
+        for group in groups:
+            if node in group.nodes:
+                self.reconciler.hasten_leader_move(group, node)
         return self.updates.change(connection, edit, f"the leader change of keyspace '{name}'", holds)
 
     def _drop(self, connection: Connection, args: list[bytes]) -> bytes | None:

@@ -147,6 +147,8 @@ KIND_ACCESS_REPORT = 110
 """An `AccessReport`, since cluster format 10."""
 KIND_DISK_STALL = 137
 """A `DiskStall`. Only for nodes that read format 10."""
+KIND_URGENT_MOVE = 138
+"""An `UrgentMove`, since cluster format 16."""
 KIND_SCRUB_REQUEST = 120
 """A `ScrubRequest`. Since cluster format 10, like the next three."""
 KIND_DIGEST_QUERY = 121
@@ -921,6 +923,12 @@ class DiskStall(msgspec.Struct, frozen=True, array_like=True):
     withdrawn: bool = False
 
 
+class UrgentMove(msgspec.Struct, frozen=True, array_like=True):
+    """A notice that a move of leadership must not wait, see `comity.node.control.leader_moves`."""
+
+    leader: Natural
+
+
 class WriteDrainReport(msgspec.Struct, frozen=True, array_like=True):
     """What the sender confirms of the write state of catalogue version `since`; see `WriteDrain`."""
 
@@ -973,7 +981,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
             SentinelPorts,
             ProbeAnswer,
         ),
-        *(LargeRequest, AccessReport, DiskStall),
+        *(LargeRequest, AccessReport, DiskStall, UrgentMove),
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
