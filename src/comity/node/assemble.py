@@ -674,7 +674,6 @@ class Components:
             **self.scrubber.peer_handlers(),
             **self.repairs.peer_handlers(),
             messages.KIND_ALIVE: ignore,
-            messages.KIND_URGENT_MOVE: keyspaces.on_urgent_move,
             messages.KIND_LARGE_REQUEST: decoding_handler(
                 messages.LargeRequest,
                 lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),
@@ -686,7 +685,7 @@ class Components:
             messages.KIND_RELAYS_UNWANTED: decoding_handler(
                 messages.RelaysUnwanted, proxy_server.on_unwanted
             ),
-            messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),
+            **keyspaces.peer_handlers(),
             messages.KIND_DIRTY_KEYS_REQUEST: decoding_handler(
                 messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request
             ),

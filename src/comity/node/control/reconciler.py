@@ -50,6 +50,7 @@ from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.lineage import mark_possible_writers
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.waves import Waves
+from comity.node.groups.peer_input import PeerHandler, decoding_handler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
@@ -732,8 +733,14 @@ class CatalogueReconciler:
             elif node in self.peers.up:
                 announce_urgent_move(self.context, node, group.number, leader)
 
-    def on_urgent_move(self, peer: int, group: int, body: bytes | memoryview) -> None:
-        """Handle an `UrgentMove`."""
+    def peer_handlers(self) -> dict[int, PeerHandler]:
+        """Return the handlers of the nodes' reports and of urgent moves, by kind of message."""
+        return {
+            messages.KIND_REPORT: decoding_handler(messages.NodeReport, self.controller.on_report),
+            messages.KIND_URGENT_MOVE: self._on_urgent_move,
+        }
+
+    def _on_urgent_move(self, peer: int, group: int, body: bytes | memoryview) -> None:
         self._leader_moves.make_urgent(group, messages.decode(messages.UrgentMove, body).leader)
         self._full_check_ns = 0
 
