@@ -29,6 +29,7 @@ format what is new in it
        runs are ordered by log position
 16     replicas and cursors can tell two histories apart; the version of a key in a
        backend depends on its content; relays mark the errors of scripts;
+       a backend deletes the pages of a flush;
        a step of an index build covers a limited range of hashes;
        urgent moves of leaders are announced
 ====== =============================================================================
@@ -175,6 +176,7 @@ WITH_COMMITTED_TERMS = 16
 
 WITH_FEED_DIGESTS = 16
 WITH_CONTENT_VERSIONS = 16
+WITH_FLUSH_PAGES = 16
 WITH_SCRIPT_FAILURES = 16
 WITH_INDEXING_WINDOWS = 16
 WITH_URGENT_MOVES = 16

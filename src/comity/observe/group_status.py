@@ -67,6 +67,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """Why the external backend fails, or ""."""
     readable: bool | None = None
     """Whether that backend serves reads. Since 0.4.0."""
+    large_collections: list[str] | None = None
+    """A sentence on each collection that nears that backend's limit. Since 0.8.0."""
 
     @property
     def membership(self) -> Membership:

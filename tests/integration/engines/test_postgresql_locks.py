@@ -136,6 +136,15 @@ def test_fence_waits_for_earlier_commits_and_is_not_overtaken(race, method, monk
     assert isinstance(later.exception(), Fenced)
 
 
+def test_page_of_a_flush_waits_for_a_commit_and_deletes_its_row(race):
+    place = b"k" + bytes(9)
+    with race.holding(commit([place])):
+        page = race.start(race.engine.delete_values, race.space, place[:9], 10, Row(b"p", None, ABSENT))
+        assert not page.done()
+    assert page.result() == (ALL_VALUES.end, False)
+    assert race.engine.read(race.space, [place])[0].value is None
+
+
 def test_flush_is_not_overtaken(race):
     with race.holding(commit([b"x"])):
         flush = race.commit(commit(deletes=[b"k1"], complete=[ALL_VALUES]))

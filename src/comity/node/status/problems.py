@@ -73,6 +73,7 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_rule_findings(survey),
         *_backend_faults(survey),
         *_keyspace_faults(survey),
+        *_large_collections(survey),
         *_unfinished_work(survey),
         *_scrub_findings(survey),
         *_protection(survey),
@@ -225,6 +226,19 @@ def _backend_faults(survey: Survey) -> Iterator[Problem]:
         subject = shown_subject(with_database_number(f"keyspace {keyspace}", numbers))
         remedy = f"{step} The nodes resume by themselves."
         yield _problem(PROBLEM, "backend-failing", "keyspaces", subject, text, remedy)
+
+
+def _large_collections(survey: Survey) -> Iterator[Problem]:
+    remedy = (
+        "Remove elements or split it, because at the limit it cannot grow. If it holds a queue's finished "
+        "jobs, keep fewer; see `comity manual operating/external-backends`."
+    )
+    numbers = survey.newest_answer.databases or {}
+    for status in survey.answers.values():
+        for name, group in status.groups.items():
+            subject = shown_subject(with_database_number(f"keyspace {keyspace_of_group(name)}", numbers))
+            for text in group.large_collections or ():
+                yield _problem(WARNING, "collection-large", "keyspaces", subject, text, remedy)
 
 
 def _refusals(survey: Survey) -> Iterator[Problem]:

@@ -39,6 +39,7 @@ from comity.server.external._postgresql_connection import (
 )
 from comity.server.external._postgresql_expiry import ExpiryIndexes
 from comity.server.external._postgresql_fences import FENCES, GUARD, HAS_TABLES, RETIRE
+from comity.server.external._postgresql_flush import DELETE_VALUES
 from comity.server.external._postgresql_functions import Routine, Routines
 from comity.server.external._postgresql_hosts import Hosts
 from comity.server.external._postgresql_locks import LOCK_SPACE, TAKE_LOCKS, LockPlanner
@@ -342,6 +343,14 @@ class PostgreSQL:
         space.check(fence)
         conditions = checked + starts
         return [conditions[at] for at in stale] or Committed(version)
+
+    def delete_values(self, space: Space, start: bytes, most: int, guard: Row) -> tuple[bytes, bool] | None:
+        """Delete a page of values for a flush; see `FlushingEngine`."""
+        given: dict[str, Parameter] = {"start": start, "most": most, "guard": guard.place}
+        given |= {"version": guard.version, **space._asdict()}
+        ((fence, end, has_left_rows),) = self._run(DELETE_VALUES, given, writes=True, has_ranges=True)
+        space.check(fence)
+        return None if has_left_rows is None else (end, has_left_rows)
 
     def changes(self, space: Space) -> None:
         """Return None (changes unknown), because tracking them with NOTIFY would serialize all commits."""

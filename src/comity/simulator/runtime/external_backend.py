@@ -7,12 +7,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from comity.node.groups.external.layout import ALL_VALUES, WATCH_TOKEN_BYTES, WATCHES
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ABSENT,
     ANY,
     ERASED,
+    PLACE_BYTES,
     Abilities,
     Commit,
     Engine,
@@ -22,9 +24,12 @@ from comity.protocols.engine.contract import (
     Row,
     Space,
     Unavailable,
+    end_of,
 )
 from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
+from comity.store.leaderless.registers import client_data, has_rows
+from comity.store.state.probe_keys import SUFFIX
 from comity.units import MILLISECOND_NS
 
 FAULT_MODES = ("refused", "lost", "unanswered", "late", "slow", "down", "restart")
@@ -157,6 +162,24 @@ class SimulatedEngine:
             else:
                 held[row.place] = Row(row.place, row.value, self.version)
         return Committed(self.version) if self.abilities.collection_bytes else []  # As the real drivers do.
+
+    def delete_values(self, space: Space, start: bytes, most: int, guard: Row) -> tuple[bytes, bool] | None:
+        """Delete a page of values for a flush. A driver need not have this method."""
+        held = self._rows(space)
+        if guard.version != (held[guard.place].version if guard.place in held else ABSENT):
+            return None
+        places = sorted(_places_in(held, [Range(start, ALL_VALUES.end)]))
+        later = [each[:PLACE_BYTES] for each in places[min(most, self.answer_rows) :]]
+        end = next((each for each in later if each > start), ALL_VALUES.end)
+        page = [each for each in places if each < end]
+        watched = {b"", *(each[:PLACE_BYTES] for each in page)} if page else set()
+        for place in _places_in(held, [Range(WATCHES, end_of(WATCHES))]):
+            if client_data(held[place].value or b"")[WATCH_TOKEN_BYTES:] in watched:
+                del held[place]
+        left = [each for each in page if has_rows(held[each].value) or each.endswith(SUFFIX)]
+        for place in set(page).difference(left):
+            del held[place]
+        return end, bool(left)
 
     def changes(self, space: Space) -> list[bytes] | None:
         """Return None, because this backend does not support watches."""

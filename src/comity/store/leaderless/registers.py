@@ -39,6 +39,7 @@ from comity.store.values.value import KINDS, Value, decode_collection
 
 _HEADER = Struct(">BQQ")
 """A register's type number, the time of its last change, and its expiry time."""
+HEADER_BYTES = _HEADER.size
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX", b"MSET"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)

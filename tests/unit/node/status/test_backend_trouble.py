@@ -106,3 +106,37 @@ def test_unknown_outcome_has_the_reason_of_the_backend(monkeypatch):
     client = Client(cluster, GATEWAY)
     assert client.pipeline("INCR q:a", within_ms=5000) == []
     assert cluster.hosts[GATEWAY].clients.connections[client.connection].closing
+
+
+@pytest.mark.parametrize("removal", ["LTRIM q:done 0 9", "DEL q:done", "PEXPIRE q:done 1", "SET q:done 1"])
+@pytest.mark.parametrize("is_divided", [True, False])
+def test_large_collection_is_named_until_any_node_shrinks_it(removal, is_divided):
+    cluster = BackendQueues()
+    limits = {"collection_bytes": is_divided << 17, "value_bytes": 1 << 17}
+    cluster.foreign.abilities = cluster.foreign.abilities._replace(**limits)
+    for node in cluster.hosts.values():
+        for group in node.router.replicas.values():
+            if group.is_external:
+                group.core.abilities = None
+    client, push = Client(cluster, 1), ["RPUSH", "q:done", *["x" * 196] * 200]
+
+    def warnings():
+        return [each.text for each in verdict_of(cluster).problems if each.name == "collection-large"]
+
+    assert client(push) == 200
+    assert warnings() == []
+    assert client(push) == 400
+    cluster.run(11_000)
+    assert warnings() == ["keyspace q: b'q:done' has 61% of the 0.125 MiB that a collection may have"]
+    assert verdict_of(cluster).state == HEALTHY
+
+    assert client("ACL SETUSER monitor on >secret +@all ~other:*") == OK
+    monitor = Client(cluster, 1)
+    assert monitor("AUTH monitor secret") == OK
+    status = monitor("COMITY.STATUS")
+    assert b"(hidden) has 61%" in status
+    assert b"q:done" not in status
+
+    assert Client(cluster, 2)(removal) in (OK, 1)
+    cluster.run(11_000)
+    assert warnings() == []

@@ -1,7 +1,8 @@
 """FLUSHALL, which first has to know every database, and FLUSHDB when some of the groups have no log.
 
-The keys of such a group are listed and then deleted in batches. A group with a log executes the command
-itself. The flush is not atomic: a key that is written while it runs may remain.
+The keys of such a group are listed and then deleted in batches, unless its backend deletes them page by
+page. A group with a log executes the command itself. The flush is not atomic: a key that is written while it
+runs may remain.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import phrases, resp
-from comity.formats.versions import WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEXTS
+from comity.formats.versions import WITH_FLUSH_PAGES, WITH_LEADERLESS_FLUSHES, WITH_SIBLING_CONTEXTS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.forks import act_for_node, pin
@@ -25,6 +26,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import parse_scan_page
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.external.flush_pages import MUST_LIST, PAGE
 from comity.node.groups.keyed.key_walks import ANY_STORED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.runtime.errors import MOVED
@@ -125,6 +127,8 @@ class BatchedFlush:
         """The groups that are not emptied yet. The first is the current one."""
         self._has_deleted = False
         """Whether some keys may already be gone, so that a later error cannot claim that nothing was done."""
+        self._deletes_pages = False
+        """Whether the current group is asked to delete each page, and to list only what is left of it."""
 
     def flush_next_group(self) -> None:
         """Start to empty the next group. If none is left, answer the client, or continue with the groups
@@ -138,6 +142,8 @@ class BatchedFlush:
         elif self._remaining[0].has_log:
             self._send(self.request.commands, partial(self._delete, b"0", []), pinned=True)
         else:
+            group = self._remaining[0]
+            self._deletes_pages = group.is_external and group.context.format >= WITH_FLUSH_PAGES
             self._scan(b"0")
 
     def _restart(self) -> None:
@@ -146,12 +152,19 @@ class BatchedFlush:
 
     def _scan(self, cursor: bytes) -> None:
         group, scan = self._remaining[0], [b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]
-        if _may_have_siblings(group):
+        if self._deletes_pages:
+            scan = [b"FLUSHDB", PAGE, cursor]
+        elif _may_have_siblings(group):
             scan += [b"TYPE", ANY_STORED]
         self._send([scan], self._on_page, pinned=True)
 
     def _on_page(self, replies: list[bytes]) -> None:
         """Delete those keys of a SCAN reply that the current group still owns."""
+        if replies == [MUST_LIST]:
+            self._deletes_pages = False
+            self._scan(b"0")
+            return
+        self._has_deleted |= self._deletes_pages
         cursor, keys = parse_scan_page(replies[0])
         number = self._remaining[0].number
         deletions = [[b"DEL", key] for key in keys if self.router.still_owns(number, key)]

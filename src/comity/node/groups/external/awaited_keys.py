@@ -64,6 +64,11 @@ class AwaitedKeys:
         if key in self.keys:
             self._changes[key] = exists or self._changes.get(key, False)
 
+    def read_soon(self) -> None:
+        """Bring the next poll forward, because unknown keys have changed."""
+        if self.keys and not self._is_polling:
+            self.deadline_ns = self.context.now_ns
+
     def tick(self) -> None:
         """Read the versions of all awaited keys if that is due."""
         now_ns = self.context.now_ns

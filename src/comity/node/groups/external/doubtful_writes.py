@@ -48,7 +48,12 @@ class DoubtfulWrites:
                 self._size_bytes += _size_of(key)
             self._left_ns[key] = DOUBT_NS
         if self._size_bytes > MAX_DOUBT_BYTES:
-            self._left_ns, self._size_bytes = {None: DOUBT_NS}, _size_of(None)
+            self.add_all()
+        self.deadline_ns = min(self.deadline_ns, self.context.now_ns + REPEAT_NS)
+
+    def add_all(self) -> None:
+        """Begin to repeat that any key may have changed."""
+        self._left_ns, self._size_bytes = {None: DOUBT_NS}, _size_of(None)
         self.deadline_ns = min(self.deadline_ns, self.context.now_ns + REPEAT_NS)
 
     def tick(self) -> None:

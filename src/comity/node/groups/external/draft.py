@@ -20,10 +20,17 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from comity.formats import resp
-from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
+from comity.formats.versions import WITH_BACKEND_TRANSACTIONS, WITH_FLUSH_PAGES
 from comity.node.clients.watched_keys import content_version
 from comity.node.groups.external.earlier_clients import EarlierClients
-from comity.node.groups.external.layout import ALL_VALUES, CLIENTS, DIVIDED, node_place, watch_place
+from comity.node.groups.external.layout import (
+    ALL_VALUES,
+    CLIENTS,
+    DIVIDED,
+    WATCH_TOKEN_BYTES,
+    node_place,
+    watch_place,
+)
 from comity.protocols.engine import contract
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Abilities, place_of
 from comity.protocols.engine.execution import Snapshot
@@ -432,6 +439,8 @@ class Draft(RegisterContext):
         record = self._watch_record(key)
         token = client_data(record) if record else (self.random_word() >> 2).to_bytes(8)
         if expires_ms(record) < self.surroundings.now_ms + WATCH_LIFETIME_MS // 2:
+            if self.format >= WITH_FLUSH_PAGES:  # The backend cannot compute one hash from the other.
+                token = token[:WATCH_TOKEN_BYTES] + place_of(key)[:PLACE_BYTES]
             self._keep(watch_place(key), token, WATCH_LIFETIME_MS)
         return 0, int.from_bytes(token[:8]) >> 1
 

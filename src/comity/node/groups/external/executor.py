@@ -34,6 +34,7 @@ from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
     ANY,
+    PLACE_BYTES,
     VALUES,
     Abilities,
     Commit,
@@ -81,7 +82,10 @@ class BackendExecutor:
         on_expiring_key: Callable[[bytes, int], None],
         watches: WatchedKeys,
         on_rows_read: Callable[[Iterable[Row]], None],
+        on_large_collection: Callable[[bytes, int], None],
     ) -> None:
+        self._on_large_collection = on_large_collection
+        """Called with the key and size of each collection above `LARGE_VALUE_BYTES` that a command uses."""
         self.context, self.limits, self.encodings = context, limits.replicated, limits.encodings
         self._earlier_clients, self._watches, self._on_rows_read = earlier_clients, watches, on_rows_read
         self.cache = RowCache()
@@ -112,6 +116,15 @@ class BackendExecutor:
         if draft.lacks_rows or reply[:1] != b"$":
             raise ValueError(draft.damage or reply.decode(errors="replace"))
         return reply
+
+    def collection_bytes(self, row: Row, abilities: Abilities) -> int:
+        """Return the size of the collection in a key's row, or 0 if it has none or is damaged."""
+        snapshot = Snapshot()
+        snapshot.fill((), (), [row])
+        with suppress(CommandError):
+            value = self.new_draft(snapshot, abilities, 0).load(row.place[PLACE_BYTES:])[0]
+            return _stored_bytes(value) if isinstance(value, Value) else 0
+        return 0
 
     def new_draft(self, snapshot: Snapshot, abilities: Abilities, now_ms: int) -> Draft:
         """Return an unchanged draft of a snapshot."""
@@ -242,6 +255,8 @@ class BackendExecutor:
             value = (draft.dirty.get(key) or draft.hot.get(key) or (None,))[0]
             size = _stored_bytes(value) if isinstance(value, Value) else len(value or b"")
             _put_recent(self.large_value_sizes, key, size if size > LARGE_VALUE_BYTES else None)
+            if size > LARGE_VALUE_BYTES and isinstance(value, Value):
+                self._on_large_collection(key, size)
             number = value.rows.collection_id if isinstance(value, Value) else 0
             nodes = used.get(number, [])
             loaded = sum([node.size for node in map(draft.nodes.hot.get, nodes) if node and not node.counts])

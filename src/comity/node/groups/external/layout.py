@@ -1,7 +1,8 @@
 """The rows of a group in an external backend. The first byte of a row's key is its area.
 
     d                        the description, from format 13 on; see `keyspaces.backends.descriptions`
-    i  xxh3_64(key)          a WATCH of a missing key; deleting the key deletes this row. The counters of
+    i  xxh3_64(key)          a WATCH of a missing key; deleting the key deletes this row. Its data is a
+                             token, and from format 16 on also `k` + xxh3_64 of the key's row. The counters of
                              `restore_check` are here too, under random keys
     j  xxh3_64 + client ID   the stored replies of a CLIENT ONCE client
     k  xxh3_64 + key         a key's value, in the form of `store.leaderless.registers`
@@ -32,6 +33,7 @@ ALL_VALUES = Range(VALUES, end_of(VALUES))
 ALL_MARKS = Range(MARKS, end_of(CLIENT_MARKS))
 BOOKKEEPING = Range(WATCHES, end_of(CLIENTS))
 """The rows that expire without being a client's key. They begin with the header of a string."""
+WATCH_TOKEN_BYTES = 8
 
 
 def watch_place(key: bytes) -> bytes:

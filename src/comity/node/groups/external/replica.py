@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -25,8 +25,10 @@ from comity.node.groups.external.describer import Describer
 from comity.node.groups.external.doubtful_writes import DoubtfulWrites
 from comity.node.groups.external.earlier_clients import EarlierClients
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES, BackendExecutor
+from comity.node.groups.external.flush_pages import FlushPages, is_page_request
 from comity.node.groups.external.health import HealthCheck
 from comity.node.groups.external.indexed_expiry import IndexSweeper, find_expired_fields, find_expired_keys
+from comity.node.groups.external.large_collections import LargeCollections
 from comity.node.groups.external.layout import ALL_VALUES, BOOKKEEPING
 from comity.node.groups.external.restore_check import RestoreCheck
 from comity.node.groups.external.scan import ExternalScan
@@ -38,7 +40,16 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, KEY_MOVED, MOVED, OVERLOADED
 from comity.node.runtime.messages.core import BackendTrouble
 from comity.protocols.engine.batches import Command as QueuedCommand
-from comity.protocols.engine.contract import ANSWER_BYTES, PLACE_BYTES, VALUES, Claim, Engine, EngineError
+from comity.protocols.engine.contract import (
+    ANSWER_BYTES,
+    PLACE_BYTES,
+    VALUES,
+    Abilities,
+    Claim,
+    Engine,
+    EngineError,
+    Row,
+)
 from comity.protocols.engine.core import FENCED, EngineCore
 from comity.protocols.engine.options import EngineOptions
 from comity.protocols.engine.receipts import Receipts
@@ -95,8 +106,15 @@ class ExternalGroup(KeyedReplica):
         earlier_clients = EarlierClients(router, self.keyspace_name)
         self.watches = WatchedKeys(number)
         self.restores = RestoreCheck(self, core, self.watches, self._has_caches, self._on_undone)
+        self.large_collections = LargeCollections(context, core, self._collection_bytes)
         self.executor = BackendExecutor(
-            context, limits, earlier_clients, self.reports.expect_expiry, self.watches, self.restores.on_read
+            context,
+            limits,
+            earlier_clients,
+            self.reports.expect_expiry,
+            self.watches,
+            self.restores.on_read,
+            self.large_collections.on_size,
         )
         self.claim = Claim.parse(space)
         self.describer = Describer(context, core.options.url, self.claim, cluster)
@@ -114,6 +132,7 @@ class ExternalGroup(KeyedReplica):
         ]
         self.watcher = ExternalWatch(self, core, self.executor)
         self.awaited = AwaitedKeys(context, core, router)
+        self.flush_pages = FlushPages(self, core, self._on_page_deleted, self._deliver_one)
         self.health_check = HealthCheck(self, core, peers)
 
     def call_backend(
@@ -171,7 +190,25 @@ class ExternalGroup(KeyedReplica):
             self.reports.report(keys)
             self.watcher.on_local_writes(keys)
 
+    def _on_page_deleted(self, is_in_doubt: bool) -> None:
+        """Invalidate all keys, because a flush does not learn which ones it has deleted."""
+        self._on_undone(None)
+        self.restores.on_keys_used()
+        self.awaited.read_soon()
+        if is_in_doubt:
+            self.doubts.add_all()
+
     # -- commands
+
+    def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Also accept a step of a flush, which runs by itself."""
+        is_page = route.is_flush and is_page_request(request, args)
+        if request.validated and (is_page or request.info.is_flush):
+            return OVERLOADED
+        if not is_page:
+            return super().check_command(request, route, args)
+        request.validated.append((route, args, []))
+        return None
 
     def submit(self, request: ClientRequest) -> None:
         """Execute commands. Key listings scan the backend instead of the local store."""
@@ -179,7 +216,10 @@ class ExternalGroup(KeyedReplica):
             self.describer.on_commit()
         if not request.validated:  # EXEC or WATCH, which the transaction's stages have checked.
             request.validated.append((request.info, request.commands[0], []))
-        if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
+        if request.info.is_flush:
+            request.begin(LOG, self.number)
+            self.flush_pages.begin(request)
+        elif request.info.name not in LISTING_OR_COUNTING_COMMANDS:
             super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
             self.clients.reject(request, OVERLOADED)
@@ -248,10 +288,13 @@ class ExternalGroup(KeyedReplica):
 
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
-        if answer is MOVED and listing.request.precedes_others:
+        self._deliver_one(listing.request, answer)
+
+    def _deliver_one(self, request: ClientRequest, answer: bytes) -> None:
+        if answer is MOVED and request.precedes_others:
             # On MOVED, the proxying node would resend the later commands, which do get executed here.
             answer = KEY_MOVED
-        self.clients.deliver([listing.request], [answer])
+        self.clients.deliver([request], [answer])
 
     def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
         self._report_writes()
@@ -309,6 +352,13 @@ class ExternalGroup(KeyedReplica):
         """Expect as much as the last commands have used. `_should_stop` covers larger replies."""
         return self.executor.used_bytes.get(key, self.key_size(key))
 
+    def _collection_bytes(self, row: Row, abilities: Abilities) -> int:
+        return self.executor.collection_bytes(row, abilities)
+
+    def status(self) -> dict[str, Any]:
+        large = self.large_collections.describe()
+        return super().status() | ({"large_collections": large} if large else {})
+
     def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""
         return None, False
@@ -338,6 +388,8 @@ class ExternalGroup(KeyedReplica):
         self.awaited.tick()
         self.reports.tick()
         self.doubts.tick()
+        self.flush_pages.tick()
+        self.large_collections.tick()
         self.restores.tick()
         self.health_check.tick()
 
@@ -360,6 +412,7 @@ class ExternalGroup(KeyedReplica):
 
     def deadline_ns(self) -> int:
         tasks_ns = [self.restores.deadline_ns, *[each.deadline_ns for each in self.sweepers]]
+        tasks_ns += self.flush_pages.deadline_ns, self.large_collections.deadline_ns
         due_ns = min(
             self.health_check.deadline_ns, self.reports.deadline_ns, self.doubts.deadline_ns, *tasks_ns
         )
