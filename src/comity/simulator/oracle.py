@@ -77,6 +77,11 @@ class Oracle:
         for index in range(max(previous, log.base) + 1, log.commit + 1):
             self.check_entry(node, group, index, log.entry(index))
 
+    def last_elected(self, group: LocalReplica) -> int:
+        """Return the node that has won the group's latest election, or 0."""
+        name = _name_of(group)
+        return next((node for (each, _), node in reversed(self.leaders.items()) if each == name), 0)
+
     def _check_leader(self, node: int, name: str, core: Any) -> None:
         term = getattr(core, "term", None)
         if term is None:

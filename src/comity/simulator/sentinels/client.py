@@ -60,7 +60,9 @@ class SentinelClient(RespConnection):
         event = f"a switch from node {old} to node {new} was announced"
         if old != self.master or old == new:
             raise ViolationFound("sentinel", f"{event}, but the master was node {self.master}", self.node)
-        if host is None or not any(g.name == self._name and g.is_leader for g in host.router.log_replicas()):
+        groups = [group for group in host.router.log_replicas() if group.name == self._name] if host else []
+        # A leader can step down while the announcement is on its way. It counts until it has a successor.
+        if not any(group.is_leader or self.cluster.oracle.last_elected(group) == new for group in groups):
             raise ViolationFound("sentinel", f"{event}, which does not lead", self.node)
         self.master = new
         self.switches += 1
