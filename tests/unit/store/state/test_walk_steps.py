@@ -5,8 +5,10 @@ import random
 import pytest
 from xxhash import xxh3_64_digest
 
+from comity.security.ciphers import Cipher
 from comity.store.compat.cursors import bucket_start
 from comity.store.engines import MAX_SKIPPED_RECORDS, layout
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.layout import ABSENT
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.engines.steps import scan_in_steps
@@ -27,6 +29,8 @@ def engine(tmp_path):
 
 def aged_cache(engine, seed):
     """Return a cache with runs of deleted keys, some not flushed, and the places of the remaining keys."""
+    if seed % 3 == 0:
+        engine = EncryptedEngine(engine, Cipher({1: bytes(32)}, bytes(64), b"startnow"))
     rng, cache, live = random.Random(seed), WriteBackCache(engine, PREFIX, 1 << 20), set(PLACES)
     engine.write([(cache.family + place, encode_cell((b"v", 1, 0))) for place in PLACES])
     if rng.random() < 0.5:
