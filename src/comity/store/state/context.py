@@ -108,7 +108,8 @@ class CommandContext(WriteBackCache):
     replies, and `null` and `null_array` are its null replies. `random_counter` separates the random choices
     within one entry. The key count includes expired keys that are not reclaimed yet. `frozen_version` is the
     oldest `Batch.version` accepted. `catalogue` is opaque here and is changed only by COMITY.CATALOGUE.
-    `execute` runs a nested command.
+    `execute` runs a nested command. `is_local_read` says that no other replica must arrive at the same reply,
+    so that a command may use `walk_step`.
 
     Two counters measure the work of an entry against its budgets (see `ReplicatedLimits`): the bytes
     generated, and the keys and elements scanned. `reply_budget` is 0 on a replica that discards the replies.
@@ -219,11 +220,9 @@ class CommandContext(WriteBackCache):
         """Whether the log entry must end after the current request."""
         self.inside_effects = False
         """Whether the commands have already succeeded in a speculative run, possibly in an older format."""
-        self.inside_client_once = False
+        self.inside_client_once = self.is_local_read = False
         self.has_local_reply = False
         """Set by a command whose reply may differ between replicas."""
-        self.is_local_read = False
-        """Whether no other replica must arrive at the same reply, so that a command may use `walk_step`."""
         self.keeps_expired_copies = False
         """Whether a migration's copy is stored although it has expired, so that the change feed will record
         its expiry.
