@@ -11,6 +11,7 @@ from comity.protocols.gossip.pending_acks import PendingAcks
 from comity.protocols.gossip.vectors import Counts, dominates
 from comity.replica.keyed import PagedLatticeSemantics
 from comity.replica.registers import CLIENT, DurabilityTracker
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 SCAN_LIMIT = 20_000
 """Maximum records scanned for one chunk of a state transfer, including records that are not client keys."""
@@ -185,8 +186,9 @@ class States:
         """Scan about `limit` more records to rebuild the tombstone index after a restart."""
         if self.scan_cursor < 0:
             return
-        for seen, (position, stored, state) in enumerate(self.cells.walk(self.scan_cursor)):
-            if (seen >= limit or (seen and self.cells.full)) and position > self.scan_cursor:
+        for seen, (position, stored, state) in enumerate(walk_with_pauses(self.cells, self.scan_cursor)):
+            is_full = seen >= limit or (seen and self.cells.full)
+            if (is_full or stored == PAUSE) and position > self.scan_cursor:
                 self.scan_cursor = position
                 return
             key = stored[1:]
@@ -200,7 +202,7 @@ class States:
     def keys_between(self, start: int, end: int) -> list[bytes]:
         """Return the client keys whose hashes are in [start, end)."""
         found: list[bytes] = []
-        for position, stored, _ in self.cells.walk(start):
+        for position, stored, _ in walk_with_pauses(self.cells, start):
             if position >= end:
                 break
             if stored[:1] == CLIENT:
@@ -215,10 +217,11 @@ class States:
         """
         found: list[tuple[bytes, bytes]] = []
         size_bytes, last, end, span = 0, start, 0, self.semantics.slice_count
-        for seen, (position, stored, state) in enumerate(self.cells.walk(max(0, start - span + 1))):
+        walk = walk_with_pauses(self.cells, max(0, start - span + 1))
+        for seen, (position, stored, state) in enumerate(walk):
             if 0 < end <= position:
                 break
-            if position > last and (size_bytes >= max_bytes or seen >= SCAN_LIMIT):
+            if position > last and (stored == PAUSE or size_bytes >= max_bytes or seen >= SCAN_LIMIT):
                 return position, found
             last = max(last, position)
             if stored[:1] == CLIENT:

@@ -16,6 +16,7 @@ from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.timers import Timed
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT
+from comity.replica.walks import PAUSE, walk_with_pauses
 from comity.units import MIB
 
 MAX_OFFER_KEYS = 256
@@ -144,8 +145,8 @@ class Offers:
             return
         last = backlog.position % HASH_COUNT
         origin = backlog.position - last
-        for position, name, cell in cells.walk(last):
-            if position > last and (len(page) >= MAX_OFFER_KEYS or room <= 0 or cells.full):
+        for position, name, cell in walk_with_pauses(cells, last):
+            if position > last and (name == PAUSE or len(page) >= MAX_OFFER_KEYS or room <= 0 or cells.full):
                 backlog.position = origin + position
                 return
             last = position

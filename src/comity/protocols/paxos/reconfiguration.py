@@ -14,6 +14,7 @@ from comity.protocols.paxos.timers import Timed
 from comity.replica import NodeId
 from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS, ChunkWindow
 from comity.replica.registers import CLIENT
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 WIPE_BATCH_KEYS = 4096
 """The maximum number of old registers deleted in one step."""
@@ -61,6 +62,7 @@ class Reconfigurer:
         """The number of keys migrated since this process started."""
         self.migration: KeyMigration | None = None
         self.wipe_timer = WipeTimer()
+        self._wipe_position = 0
         self._chunk_keys = -(-self.options.move_window // MAX_WINDOW_CHUNKS)
 
     # -- joining
@@ -71,13 +73,15 @@ class Reconfigurer:
         Registers from an earlier membership could bring back keys whose tombstones have since been erased.
         """
         self.quorums.wiping_epoch = self.quorums.view.epoch
+        self._wipe_position = 0
         self.disk.put(WIPING_EPOCH_KEY, encode(self.quorums.wiping_epoch))
 
     def wipe_old_registers(self, now_ns: int) -> bool:
         """Delete a bounded batch of old registers. Return True once all are gone."""
         names: list[bytes] = []
-        for _, name, _ in self.disk.cells.walk():
-            if len(names) == WIPE_BATCH_KEYS or (names and self.disk.cells.full):
+        for position, name, _ in walk_with_pauses(self.disk.cells, self._wipe_position):
+            if name == PAUSE or len(names) == WIPE_BATCH_KEYS or (names and self.disk.cells.full):
+                self._wipe_position = position
                 self.common.timers.arm(self.wipe_timer, now_ns + 1)
                 break
             if name[:1] == CLIENT:
@@ -111,13 +115,16 @@ class Reconfigurer:
         window = self.window_keys(move) - len(move.inflight)
         room = options.move_bytes - sum(move.inflight.values())
         move.scan_finished = True
-        for position, name, cell in self.disk.cells.walk(move.position[0]):
+        for position, name, cell in walk_with_pauses(self.disk.cells, move.position[0]):
             if (position, name) <= move.position:
                 continue
             if len(keys) == window or room <= 0:
                 move.scan_finished = False
                 break
             move.position = (position, name)
+            if name == PAUSE:
+                move.scan_finished = False
+                break
             if name[:1] == CLIENT:
                 keys[name[1:]] = len(cell)
                 room -= len(cell)

@@ -22,6 +22,7 @@ from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.timers import Timed
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 MAX_TOMBSTONE_BYTES = 4096
 """The stored size above which a sweep assumes, without decoding it, that a register is not a tombstone."""
@@ -134,13 +135,15 @@ class TombstoneCollector:
         cells, options = self.acceptors.disk.cells, self.options
         last: tuple[int, bytes] | None = None
         seen, queued = 0, len(self.tombstones)
-        for position, name, cell in cells.walk(self.sweep_position[0]):
+        for position, name, cell in walk_with_pauses(cells, self.sweep_position[0]):
             if (position, name) <= self.sweep_position:
                 continue
             if seen == options.sweep_keys or (seen and cells.full):
                 break
             seen += 1
             last = (position, name)
+            if name == PAUSE:
+                break
             if name[:1] == CLIENT and len(cell) <= MAX_TOMBSTONE_BYTES and self.acceptors.is_tombstone(cell):
                 if len(self.tombstones) < options.max_tombstones:
                     self.enqueue(now_ns, name[1:], self.retry_delay_ns())

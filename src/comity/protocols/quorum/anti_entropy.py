@@ -26,6 +26,7 @@ from comity.protocols.quorum.versions import decode_copy
 from comity.replica import NEVER, NodeId, SeededRng
 from comity.replica.logged.chunk_window import ChunkWindow
 from comity.replica.registers import CLIENT, Handler
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 LEVELS_PER_COMPARE = 4
 """Number of tree levels that one `Compare` descends."""
@@ -273,7 +274,7 @@ class AntiEntropy:
         for position, key, cell in self.shared_copies(current.peer, first, last):
             full = len(keys) >= self.options.sync_keys or (keys and self.copies.cells.full)
             # The next listing resumes at a hash, so keys with equal hashes must not be split.
-            if full and position > before:
+            if cell == PAUSE or (full and position > before):
                 end = position - 1
                 break
             keys.append(key)
@@ -361,7 +362,7 @@ class AntiEntropy:
         size, before, end = 0, -1, listing.last
         for position, key, cell in self.shared_copies(sender, listing.low, listing.last):
             full = len(keys) >= options.sync_keys or size >= options.sync_bytes
-            if position > before and (full or (before >= 0 and copies.cells.full)):
+            if cell == PAUSE or (position > before and (full or (before >= 0 and copies.cells.full))):
                 end = position - 1
                 break
             before = position
@@ -416,12 +417,14 @@ class AntiEntropy:
 
     def shared_copies(self, peer: NodeId, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (hash, key, stored copy) for the keys in a hash range that this node and `peer` both
-        replicate.
+        replicate. The copy is `PAUSE` where the caller should stop; see `walk_with_pauses`.
         """
-        for position, cell_key, cell in self.copies.cells.walk(first):
+        for position, cell_key, cell in walk_with_pauses(self.copies.cells, first):
             if position > last:
                 return
-            if cell_key[:1] == CLIENT:
+            if cell_key == PAUSE:
+                yield position, PAUSE, PAUSE
+            elif cell_key[:1] == CLIENT:
                 key = cell_key[1:]
                 replicas = self.placement.replicas(key)
                 if peer in replicas and self.copies.node in replicas:

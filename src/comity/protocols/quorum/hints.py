@@ -48,7 +48,8 @@ class Hints:
         """
         self.count = 0
         self.size_bytes = 0
-        for _, cell_key, value in self.disk.cells.walk():
+        # Only sloppy quorums store hints, and finding them takes a scan of all keys.
+        for _, cell_key, value in self.disk.cells.walk() if self.options.sloppy else ():
             if cell_key[:1] == HINT_KEY_PREFIX and len(cell_key) >= 9:
                 try:
                     hint = _decode(value)

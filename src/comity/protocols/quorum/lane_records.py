@@ -13,6 +13,7 @@ from comity.protocols.quorum.messages import Ask
 from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.versions import Copy, decode_copy, encode_copy
 from comity.replica import NodeId
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 LANE_KEY_PREFIX = b"l"
 NEW_RECORDS_PER_SWEEP = 32
@@ -50,8 +51,9 @@ class LaneRecords:
         """Query the replicas of the next keys whose writes can no longer be in a message or a hint."""
         copies, size, limit = self.copies, 0, len(self.checks) + MAX_CHECKS_PER_SWEEP
         options, self._cursor = copies.options, 0
-        for count, (position, name, cell) in enumerate(copies.cells.walk(start)):
-            if count >= options.build_keys or size >= options.sync_bytes or len(self.checks) >= limit:
+        for count, (position, name, cell) in enumerate(walk_with_pauses(copies.cells, start)):
+            is_full = count >= options.build_keys or size >= options.sync_bytes or len(self.checks) >= limit
+            if is_full or name == PAUSE:
                 self._cursor = position
                 break
             size += len(cell)

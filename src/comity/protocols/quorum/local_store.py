@@ -16,6 +16,7 @@ from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, encode_copy, resolver_of
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT, DurabilityTracker, Report
+from comity.replica.walks import PAUSE, walk_with_pauses
 from comity.units import MILLISECOND_NS
 
 MAX_KEY_HASH = (1 << 64) - 1
@@ -239,8 +240,9 @@ class LocalStore:
         """Add the next slice of stored keys to the trees. Keys with equal hashes stay in one slice."""
         self.build_deadline_ns = NEVER
         before = -1
-        for count, (position, cell_key, cell) in enumerate(self.cells.walk(self.build_cursor)):
-            if (count >= self.options.build_keys or (count and self.cells.full)) and position > before:
+        for count, (position, cell_key, cell) in enumerate(walk_with_pauses(self.cells, self.build_cursor)):
+            is_full = count >= self.options.build_keys or (count and self.cells.full)
+            if (is_full or cell_key == PAUSE) and position > before:
                 self.build_cursor = position
                 self.build_deadline_ns = now_ns + BUILD_PAUSE_NS
                 return

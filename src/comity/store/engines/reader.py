@@ -12,12 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
+from typing import TypeVar
 
 from comity.store.engines import EngineReader
 from comity.store.engines.disk_speed import SLOW_READ_NS, DiskSpeed
 from comity.store.engines.steps import RecordOrGap, scan_in_steps, without_gaps
 from comity.store.errors import Uncached
 from comity.units import MILLISECOND_NS
+
+_Item = TypeVar("_Item", bound=RecordOrGap)
 
 MAX_SLICE_RECORDS = 64
 """The most records that the loop reads without looking at the clock."""
@@ -132,11 +135,14 @@ class RecordReader:
         self, engine: EngineReader, start: bytes, end: bytes, on_gap: Callable[[], object]
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan`, for a long range that is read once. It reads some records ahead."""
-        records = without_gaps(scan_in_steps(engine, start, end, fills_cache=False), on_gap)
+        return self.in_slices(without_gaps(scan_in_steps(engine, start, end, fills_cache=False), on_gap))
+
+    def in_slices(self, records: Iterator[_Item]) -> Iterator[list[_Item]]:
+        """Read a scan ahead in slices, and account for its waits."""
         speed, count = self.speed, 1
         began_ns = speed.clock_ns()
         while found := list(islice(records, count)):
-            took_ns, size = speed.clock_ns() - began_ns, sum([len(record) for _, record in found])
+            took_ns, size = speed.clock_ns() - began_ns, sum([len(record) for _, record in found if record])
             speed.observe(took_ns, len(found), size)
             if took_ns > SLOW_READ_NS + size:
                 self._report_wait(took_ns)

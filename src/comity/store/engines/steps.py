@@ -70,6 +70,16 @@ def without_gaps(items: Iterable[RecordOrGap], on_gap: Callable[[], object]) -> 
             yield key, value
 
 
+def until_gap(items: Iterable[RecordOrGap], count: int) -> Iterator[RecordOrGap]:
+    """Yield the records of `scan_in_steps` before its gap number `count`, and then only that gap."""
+    for item in items:
+        if item[1] is not None:
+            yield item
+        elif (count := count - 1) <= 0:
+            yield item
+            return
+
+
 def _number(key: bytes) -> int:
     return int.from_bytes(key[:WINDOW_KEY_BYTES].ljust(WINDOW_KEY_BYTES, b"\0"))
 

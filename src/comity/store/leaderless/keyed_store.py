@@ -14,6 +14,7 @@ from hashlib import blake2b
 import msgspec
 
 from comity.formats.versions import FIRST, SUPPORTED
+from comity.replica.walks import PAUSE
 from comity.store.engines import Engine, layout
 from comity.store.engines.layout import ABSENT, VALUE
 from comity.store.errors import REBUILD_ADVICE, StateError
@@ -22,7 +23,7 @@ from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.meta import Meta, decode_meta, encode_meta
 from comity.store.persistence.snapshots import SnapshotSender
 from comity.store.state.key_backlog import KeyBacklog
-from comity.store.state.write_back_cache import WriteBackCache
+from comity.store.state.write_back_cache import STOPPED, WriteBackCache
 from comity.store.values.logged_rows import LoggedRows, RowName
 
 GENERATION = 2
@@ -31,6 +32,7 @@ the data.
 """
 MAX_BACKUP_TRACKING_BYTES = 32 << 20
 """The memory limit of `KeyedStore.keys_since_backup`."""
+DELETED_KEYS_PER_PAUSE = 2048
 CLIENT = b"k"
 """The prefix that distinguishes client keys from the protocol's own keys."""
 
@@ -141,6 +143,24 @@ class KeyedStore:
             value = cell[VALUE]
             assert value is not None
             yield int.from_bytes(place[: layout.HASH_BYTES], "big"), place[layout.HASH_BYTES :], value
+
+    def walk_with_pauses(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
+        """See `replica.walks.walk_with_pauses`."""
+        for item in self.peek_with_pauses(position):
+            self._turn_bytes += len(item[2])
+            yield item
+
+    def peek_with_pauses(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
+        """Like `peek_walk`, with the pauses of `walk_with_pauses`. They lie between cursor buckets."""
+        while True:
+            for place, cell in self._cells.walk_step(position, max_deleted=DELETED_KEYS_PER_PAUSE):
+                position = int.from_bytes(place[: layout.HASH_BYTES], "big")
+                if cell is STOPPED:
+                    yield position, PAUSE, PAUSE
+                    break
+                yield position, place[layout.HASH_BYTES :], cell[VALUE]
+            else:
+                return
 
     def track_writes(self) -> KeyBacklog:
         """Start recording the client keys that are written, and return the backlog that collects them."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from comity.replica.walks import PAUSE
 from comity.store.commands.keys import scan_options
 from comity.store.errors import CommandError
 from comity.store.leaderless.keyed_store import CLIENT
@@ -41,6 +42,8 @@ SKIPPED_PER_VALUE = 8
 """How many of the protocol's own records a key count skips for each value that it may decode."""
 MIN_SAMPLED_VALUES = 100
 """A sample with this many values gives an estimate, however many other records it has."""
+MAX_PAUSES = 4
+"""A key count passes over this many long stretches of deleted keys."""
 
 
 def keyspace_of_pattern(pattern: bytes) -> bytes | None:
@@ -78,13 +81,15 @@ def count_visible_keys(
     `limit` stored values, extrapolate from the hash range covered. With a limit below `MAX_EXACT_COUNT`,
     large values count as several.
 
-    The protocol's own records pile up while a replica is down. If they leave too few values in the sample,
-    the count is None.
+    The protocol's own records pile up while a replica is down. If they or deleted keys leave too few values
+    in the sample, the count is None.
     """
-    found = cost = skipped = 0
+    found = cost = skipped = pauses = 0
     for place, key, cell in walk(0):
         size = 0 if limit >= MAX_EXACT_COUNT else len(cell)
-        if key[:1] != CLIENT and skipped < SKIPPED_PER_VALUE * limit:
+        if key == PAUSE and pauses < MAX_PAUSES:
+            pauses += 1
+        elif key != PAUSE and key[:1] != CLIENT and skipped < SKIPPED_PER_VALUE * limit:
             skipped += 1 + SKIPPED_PER_VALUE * size // SAMPLED_VALUE_BYTES
         elif key[:1] == CLIENT and cost < limit:
             found += is_visible(cell) and not is_probe_key(key[1:])

@@ -200,8 +200,12 @@ class MigrationCursor:
         context, prefix, through_ms = self.context, self.prefix, self._expired_through_ms
         cells: KeyCells = []
         records: Records = {}
+        stop = None
         stored, key_part = context.walk_records(self._position), slice(len(context.family) + HASH_BYTES, None)
         for place, record in islice(stored, MAX_SCANNED):
+            if record is None:
+                stop = place, record
+                break
             key = place[key_part]
             if prefix and not key.startswith(prefix):
                 continue
@@ -218,7 +222,7 @@ class MigrationCursor:
                 limit, room = limit - ratio, room - _size_of(cells[-1:])
             if limit <= 0 or room <= 0:
                 break
-        if following := next(stored, None):
+        if following := stop or next(stored, None):
             self._position = following[0][len(context.family) :]
         else:
             self.scan_complete = True

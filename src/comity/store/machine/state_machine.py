@@ -762,23 +762,24 @@ class StateMachine:
         return found, 0
 
     def next_expiry_ms(self, counts_indexing: bool = True) -> int | None:
-        """Return the earliest expiry time of any unreclaimed key, hash field or event, or None. While the
-        group `is_indexing`, its next log entry is due `AT_ONCE_MS`, unless it would wait for a step.
+        """Return the earliest expiry time of any unreclaimed key, hash field or event, or None. It may be too
+        early; see `ExpiryIndex.earliest_ms`. While the group `is_indexing`, its next log entry is due
+        `AT_ONCE_MS`, unless it would wait for a step.
         """
         context = self._context
         if not (context.expiry.count or context.field_expiry.count or self._has_relays):
             return None
-        first = context.expiry.first() if context.expiry.count else None
-        field = context.field_expiry.first() if context.field_expiry.count else None
-        if first is None or (field is not None and field < first):
-            first = field
+        first_ms = context.expiry.earliest_ms(context.now_ms) if context.expiry.count else None
+        field_ms = context.field_expiry.earliest_ms(context.now_ms) if context.field_expiry.count else None
+        if first_ms is None or (field_ms is not None and field_ms < first_ms):
+            first_ms = field_ms
         if self._has_relays:
             step = self.indexing_step
             if counts_indexing and self.is_indexing and (step is None or step.is_closed):
                 return AT_ONCE_MS
             if recorder := self._relays.recorder:
-                return recorder.next_expiry_ms(None if first is None else first[0])
-        return None if first is None else first[0]
+                return recorder.next_expiry_ms(first_ms)
+        return first_ms
 
     # -- flushing
 

@@ -62,6 +62,8 @@ class StateStorage:
             context.assume_empty_engine()
         context.keys = meta.keys
         context.expiry.count = meta.expires
+        if meta.expires:
+            context.expiry.first_due(meta.stamp_ms)  # Pass what was reclaimed before clients are waiting.
         if context.field_expiry.first() is not None:
             context.field_expiry.count = UNBOUNDED  # It is not stored, and only has to stay nonzero.
         if ordered:
@@ -112,10 +114,11 @@ class StateStorage:
         """
         context = self._context
         self._version = max(self._version, position.version, context.rows.format, self._needed_format())
+        reclaimed = [*context.expiry.take_range_to_clear(), *context.field_expiry.take_range_to_clear()]
         added, removed = context.expiry.begin_flush()
         traces, over = context.clients.expired.begin_flush()
         feed_writes, discarded = context.feed.begin_flush()
-        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over, *discarded], []
+        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over, *discarded, *reclaimed], []
         prefix = layout.generation_prefix(self.group, self.generation)
         rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         if self._must_clear_stored_keys:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from xxhash import xxh3_128
 
 from comity.store.engines import Engine, EngineView, layout
 from comity.store.engines.memory import MemoryEngine
+from comity.store.engines.steps import scan_in_steps
 from comity.store.machine.batch_dedup import OriginRecord
 from comity.store.persistence.meta import EMPTY, decode_meta
 from comity.store.sessions.client_sessions import ClientRecord
@@ -31,6 +33,8 @@ from comity.store.values.tree import Tree
 SLICE_BYTES = 1 << 20
 PART_COST_BYTES = 1 << 10
 """A slice ends after `SLICE_BYTES`, of which each record counts for this many beyond its own."""
+GAP_COST_BYTES = SLICE_BYTES // 4
+"""What a stretch of deleted records counts for; see `engines.steps`."""
 LARGEST_KEYS = 10
 
 Records = Iterator[tuple[bytes, bytes]]
@@ -69,6 +73,8 @@ class StoredDigest:
         """The result, once `slices` is exhausted."""
         self._prefix = layout.generation_prefix(group, self.meta.generation)
         self._views = engine.view(), engine.view()  # A view allows only one scan at a time.
+        for view in self._views:  # Until its first scan, a view keeps compactions from dropping anything.
+            list(view.scan(self._prefix, self._prefix))
         self._rows = _StoredRows(self._views[1], self._prefix)
 
     def slices(self) -> Iterator[None]:
@@ -80,9 +86,9 @@ class StoredDigest:
         state = xxh3_128(
             encode((*counters, meta.catalogue_version, meta.catalogue, meta.sealed, meta.ledger))
         )
-        for family, content_of in CONTENT_BY_FAMILY.items():
+        for family in CONTENT_BY_FAMILY:
             state.update(encode(family))
-            for part in content_of(self, self._records(family)):
+            for part in self._content(family):
                 if part.__class__ is int:
                     room -= part
                 else:
@@ -99,10 +105,15 @@ class StoredDigest:
         for view in self._views:
             view.close()
 
-    def _records(self, family: int) -> Records:
+    def _content(self, family: int) -> Iterator[Any]:
         start = layout.family_prefix(self._prefix, family)
-        for key, value in self._views[0].scan(start, layout.prefix_end(start)):
-            yield key[len(start) :], value
+        items = scan_in_steps(self._views[0], start, layout.prefix_end(start))
+        for are_gaps, run in groupby(items, lambda item: item[1] is None):
+            if are_gaps:
+                yield from (GAP_COST_BYTES for _ in run)
+            else:
+                records = ((key[len(start) :], value or b"") for key, value in run)
+                yield from CONTENT_BY_FAMILY[family](self, records)
 
     def read_keys(self, records: Records) -> Iterator[Any]:
         """Yield each key with its version, expiry time and value, and note the largest."""

@@ -138,7 +138,8 @@ class FlushJob:
             (layout.FAMILY_FIELDS, self.field_expiry_changes),
         ):
             family = layout.family_prefix(self.prefix, number)
-            yield zip(layout.expiry_keys(family, removed), repeat(None))
+            cleared_until = max([end for start, end in self.ranges_to_clear if start == family], default=b"")
+            yield zip(filter(cleared_until.__le__, layout.expiry_keys(family, removed)), repeat(None))
             yield zip(layout.expiry_keys(family, added), repeat(b""))
         family = layout.family_prefix(self.prefix, layout.FAMILY_CLIENTS)
         yield (

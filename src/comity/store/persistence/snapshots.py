@@ -7,7 +7,7 @@ key's value) marks the start of the next chunk, so transfers can resume.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from operator import ge
 from struct import Struct
@@ -18,6 +18,7 @@ from comity.formats.errors import FormatError
 from comity.formats.parts import Parts
 from comity.formats.snapshots import Part, decode_chunk, encode_chunk, encode_part
 from comity.store.engines import Engine, EngineView, layout
+from comity.store.engines.steps import RecordOrGap, scan_in_steps, until_gap
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import MAX_STORED_BYTES
 from comity.store.persistence.meta import Meta, decode_meta, encode_meta
@@ -28,8 +29,13 @@ IDLE_TIMEOUT_MS = 300_000
 MAX_VALUE_BYTES = MAX_STORED_BYTES + (1 << 20)
 """The maximum size of an engine value, including its header."""
 
+GAPS_PER_CHUNK = 16
+"""A chunk ends at this many gaps (see `engines.steps`), even if it is empty, since flushes wait for it."""
+
 _META = b""
 """The key under which the first chunk carries the meta record."""
+_FIRST = bytes((layout.FAMILY_CELLS,))
+"""A lower bound of all engine keys within a generation, without its prefix."""
 _END = b"\xff"
 """An upper bound of all engine keys within a generation, without its prefix."""
 
@@ -96,8 +102,11 @@ class SnapshotSender:
             pairs.append((_META, encode_meta(self._meta_to_send(meta))))
         size = sum(len(value) for _, value in pairs)
         next_cursor = b""
-        for key, value in opened.view.scan(prefix + cursor, prefix + _END):
+        for key, value in self._scan(opened.view, prefix + (cursor or _FIRST), prefix + _END):
             place = key[layout.PREFIX_BYTES :]
+            if value is None:
+                next_cursor = place
+                break
             size += len(place) + len(value)
             if size > max_bytes and pairs:
                 next_cursor = place
@@ -109,6 +118,10 @@ class SnapshotSender:
         if not next_cursor:
             self._finish_transfer(meta.applied)
         return SnapshotChunkData(meta.applied, meta.term, meta.members, next_cursor, encode_chunk(pairs))
+
+    def _scan(self, view: EngineView, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        """Yield the records for a chunk, which must end at a gap."""
+        return until_gap(scan_in_steps(view, start, end), GAPS_PER_CHUNK)
 
     def _meta_to_send(self, meta: Meta) -> Meta:
         """Return the meta record in the form that the first chunk carries."""
@@ -178,6 +191,9 @@ class SnapshotSender:
 
 class CheckpointSender(SnapshotSender):
     """Serves Byzantine checkpoints: snapshots at an exact index, identical on all replicas and reusable."""
+
+    def _scan(self, view: EngineView, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        return view.scan(start, end)  # Chunks are signed, and gaps differ between replicas.
 
     def _meta_to_send(self, meta: Meta) -> Meta:
         return msgspec.structs.replace(meta, generation=0, weight=-1)  # These differ between replicas.

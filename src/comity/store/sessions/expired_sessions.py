@@ -111,6 +111,9 @@ class ExpiredSessions:
         """Yield the stored tombstones (period || client hash) in order from `start`. Do not flush while
         iterating.
         """
+        if not self._periods:
+            return
+        start = max(start, layout.tombstone_period_prefix(min(self._periods)))  # Earlier ones are deleted.
         for key, _ in self._engine.scan(self._family + start, layout.prefix_end(self._family)):
             yield key[len(self._family) :]
 

@@ -608,15 +608,13 @@ class CommandContext(WriteBackCache):
 
     def has_expired_data(self) -> bool:
         """Return whether a key or hash field has expired and is not reclaimed yet."""
-        firsts = [index.first() for index in (self.expiry, self.field_expiry) if index.count]
-        return any(first is not None and first[0] <= self.now_ms for first in firsts)
+        return any(index.count and index.first_due(self.now_ms) for index in (self.expiry, self.field_expiry))
 
     def reclaim_expired_keys(self, limit: int) -> int:
         """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
         deleted.
         """
-        first = self.expiry.first()
-        if first is None or first[0] > self.now_ms:
+        if self.expiry.first_due(self.now_ms) is None:
             return 0
         if self.txns:
             return self._reclaim_until_locked(limit)
@@ -651,8 +649,8 @@ class CommandContext(WriteBackCache):
         the number deleted.
         """
         for count in range(limit):
-            first = self.expiry.first()
-            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
+            first = self.expiry.first_due(self.now_ms)
+            if first is None or self.txns.blocks(first[1:], writes=True):
                 return count
             self.delete(first[1])
             if not is_probe_key(first[1]):
@@ -663,8 +661,8 @@ class CommandContext(WriteBackCache):
     def reclaim_expired_fields(self, limit: int) -> None:
         """Remove up to `limit` expired hash fields, earliest first, stopping at a locked key."""
         while limit > 0:
-            first = self.field_expiry.first()
-            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
+            first = self.field_expiry.first_due(self.now_ms)
+            if first is None or self.txns.blocks(first[1:], writes=True):
                 return
             value = (self.dirty.get(first[1]) or self.load(first[1]))[0].writable()
             limit -= drop_expired(value, self.now_ms, limit)

@@ -18,6 +18,11 @@ __all__ = ["READ_AHEAD_ENTRIES", "Entry", "ExpiryIndex"]
 
 READ_AHEAD_ENTRIES = 256
 """The most entries that one scan reads from the engine."""
+LAST_MS = (1 << 64) - 1
+REMOVALS_PER_CLEAR = 4096
+"""After this many removals, a flush deletes everything before the first entry as one range. RocksDB skips a
+deleted range at once, but steps over single deletions, and reclaimed entries lie side by side.
+"""
 
 
 class ExpiryIndex:
@@ -27,7 +32,9 @@ class ExpiryIndex:
         "_family",
         "_flushing_heap",
         "_heap",
+        "_paused_ms",
         "_position",
+        "_removals_since_clear",
         "_stored",
         "added",
         "count",
@@ -51,6 +58,7 @@ class ExpiryIndex:
         self._stored = StoredExpiries(self._family)
         self._position = 0
         """All entries of `_stored.head` before this position have been removed."""
+        self._paused_ms = self._removals_since_clear = 0
 
     def add(self, expires_ms: int, key: bytes) -> None:
         """Add an entry for a key that has none."""
@@ -75,7 +83,38 @@ class ExpiryIndex:
             self.removed[entry] = None
 
     def first(self) -> Entry | None:
-        """Return the entry that expires first, or None if the index is empty."""
+        """Return the entry that expires first, or None if the index is empty. This may pass over any number
+        of removed entries, which `first_due` and `earliest_ms` do not.
+        """
+        while self._stored.stale_starts:
+            self._stored.skip_tombstones(self.engine)
+        return self._first_with(self._first_stored_entry(LAST_MS))
+
+    def first_due(self, now_ms: int) -> Entry | None:
+        """Return the first entry if it expires by `now_ms`. Later times are read only one step ahead."""
+        first = self._first_with(self._first_stored_entry(now_ms))
+        return first if first is not None and first[0] <= now_ms else None
+
+    def earliest_ms(self, now_ms: int) -> int | None:
+        """Return the time of the first entry, or None. If many removed entries precede it, return instead the
+        time after `now_ms` up to which they were passed. That stays the answer until `now_ms` reaches it, so
+        that whoever waits for it is not left waiting.
+        """
+        stored = self._stored
+        if stored.stale_starts:
+            stored.skip_tombstones(self.engine)
+        below = self._first_stored_entry(now_ms)
+        while below is None and stored.spans and not now_ms < self._paused_ms <= stored.spans[0][0][0]:
+            if stored.read(self.engine, READ_AHEAD_ENTRIES):
+                self._paused_ms = stored.spans[0][0][0]
+            below = self._first_stored_entry(now_ms)
+        first = self._first_with(below)
+        if self._paused_ms <= now_ms:
+            return None if first is None else first[0]
+        return self._paused_ms if first is None else min(first[0], self._paused_ms)
+
+    def _first_with(self, below: Entry | None) -> Entry | None:
+        """Return the lowest of `below` and the entries that are not flushed."""
         heap = self._heap
         while heap and heap[0] not in self.added:
             heappop(heap)
@@ -86,7 +125,6 @@ class ExpiryIndex:
                 heappop(heap)
             if heap and (first is None or heap[0] < first):
                 first = heap[0]
-        below = self._first_stored_entry()
         return below if first is None or (below is not None and below < first) else first
 
     def entries(self) -> list[Entry]:
@@ -102,7 +140,7 @@ class ExpiryIndex:
         A call stops at the end of what was read ahead from the engine. Only an empty result means that no
         entry is due.
         """
-        self._first_stored_entry()
+        self._first_stored_entry(now_ms)
         stored = self._stored.head[self._position : self._position + limit]
         end = (now_ms + 1, b"")
         if stored:  # Stored entries beyond these may precede those in the heaps.
@@ -130,7 +168,7 @@ class ExpiryIndex:
 
     def stored_keys_due(self, now_ms: int, limit: int) -> list[bytes]:
         """Return the keys of up to `limit` of the earliest flushed entries that expire by `now_ms`."""
-        first = self._first_stored_entry() if self.count else None
+        first = self._first_stored_entry(now_ms) if self.count else None
         if first is None or first[0] > now_ms:
             return []
         stored, end = self._stored, self._position + limit
@@ -138,19 +176,33 @@ class ExpiryIndex:
             stored.read(self.engine, READ_AHEAD_ENTRIES)
         return [key for expires_ms, key in stored.head[self._position : end] if expires_ms <= now_ms]
 
-    def _first_stored_entry(self) -> Entry | None:
+    def _first_stored_entry(self, through_ms: int) -> Entry | None:
+        """Return the first flushed entry, or None rather than read a span that starts after `through_ms`."""
         stored = self._stored
-        if stored.stale_starts:
-            stored.skip_tombstones(self.engine)
         while True:
             while self._position < len(stored.head):
                 entry = stored.head[self._position]
                 if entry not in self.removed and entry not in self.flushing_removed:
                     return entry
                 self._position += 1
-            if not stored.spans:
+            if not stored.spans or stored.spans[0][0][0] > through_ms:
                 return None
             stored.read(self.engine, READ_AHEAD_ENTRIES)
+
+    def take_range_to_clear(self) -> list[tuple[bytes, bytes]]:
+        """Return the range of engine keys without entries that the next flush should delete, if any. Call
+        this just before `begin_flush`.
+        """
+        self._removals_since_clear += len(self.removed)
+        if self._removals_since_clear < REMOVALS_PER_CLEAR:
+            return []
+        self._removals_since_clear = 0
+        family, spans = self._family, self._stored.spans
+        lowest = self._first_with(self._first_stored_entry(-1) or (spans[0][0] if spans else None))
+        if lowest is None or not self.count:
+            return [(family, layout.prefix_end(family))]
+        # The range ends at a time, because encryption changes the order of the keys within one.
+        return [(family, layout.expiry_key(family, lowest[0], b""))]
 
     def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
         """Return the entries (added, removed) since the last flush. They stay unchanged until `end_flush`."""

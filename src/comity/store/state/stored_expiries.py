@@ -13,6 +13,7 @@ from itertools import filterfalse, pairwise
 from operator import itemgetter
 
 from comity.store.engines import Engine, layout
+from comity.store.engines.steps import RecordOrGap, scan_in_steps, until_gap
 
 Entry = tuple[int, bytes]
 """(expiry time in Unix milliseconds, key)."""
@@ -26,6 +27,8 @@ NEAR_MS = 1000
 """A scan reads this far beyond its first entry, because sparse entries may lie among many tombstones."""
 SPAN_WIDTH_DIVISOR = 8
 """A new span may be as wide as its distance from the earliest one, divided by this."""
+GAPS_PER_STEP = 16
+"""One read pauses at this many gaps; see `engines.steps`."""
 
 _EVERYTHING: Span = ((0, b""), (1 << 64) - 2)
 _time_of = itemgetter(0)
@@ -45,29 +48,39 @@ class StoredExpiries:
         self.stale_starts: set[int] = set()
         """The start times of the spans that may begin with tombstones."""
 
-    def read(self, engine: Engine, limit: int) -> None:
-        """Move up to `limit` entries from the first span to `head`."""
+    def read(self, engine: Engine, limit: int) -> bool:
+        """Move up to `limit` entries from the first span to `head`. Return whether it paused at a gap."""
         keys: list[bytes] = []
         rest, far = [], b""
-        for key, _ in self._scan(engine, self.spans[0]):
-            if not keys:
-                far = layout.expiry_key(self._family, self._decode(key)[0] + NEAR_MS, b"")
-            elif key >= far or len(keys) >= limit:
+        value: bytes | None = b""
+        for key, value in self._step(engine, self.spans[0]):
+            if value is None or (keys and (key >= far or len(keys) >= limit)):
                 rest = [(self._decode(key), self.spans[0][1])]
                 break
+            if not keys:
+                far = layout.expiry_key(self._family, self._decode(key)[0] + NEAR_MS, b"")
             keys.append(key)
         self.head += layout.decode_expiry_keys(self._family, keys)
         self.spans[:1] = rest
+        return value is None
 
     def skip_tombstones(self, engine: Engine) -> None:
-        """Move each stale start to the next entry, before the tombstones of many flushes pile up there."""
-        spans = []
+        """Move each stale start to the next entry, before the tombstones of many flushes pile up there. If
+        a read pauses, the rest is left to the next call.
+        """
+        spans: list[Span] = []
+        left: set[int] = set()
         for start, last_ms in self.spans:
             if start[0] not in self.stale_starts:
                 spans.append((start, last_ms))
-            elif record := next(self._scan(engine, (start, last_ms)), None):
-                spans.append((self._decode(record[0]), last_ms))
-        self.spans, self.stale_starts = spans, set()
+            elif left:
+                spans.append((start, last_ms))
+                left.add(start[0])
+            elif record := next(self._step(engine, (start, last_ms)), None):
+                spans.append((entry := self._decode(record[0]), last_ms))
+                if record[1] is None:
+                    left.add(entry[0])
+        self.spans, self.stale_starts = spans, left
 
     def on_flushed(self, added: Collection[Entry], removed: Collection[Entry]) -> None:
         """Account for the changes that a flush has written."""
@@ -86,10 +99,13 @@ class StoredExpiries:
         starts = {start[0] for start, _ in self.spans}
         self.stale_starts = (starts & self.stale_starts) | starts.intersection(map(_time_of, removed))
 
-    def _scan(self, engine: Engine, span: Span) -> Iterator[tuple[bytes, bytes]]:
+    def _step(self, engine: Engine, span: Span) -> Iterator[RecordOrGap]:
         start, last_ms = span
-        family = self._family
-        return engine.scan(layout.expiry_key(family, *start), layout.expiry_key(family, last_ms + 1, b""))
+        first, end = (
+            layout.expiry_key(self._family, *start),
+            layout.expiry_key(self._family, last_ms + 1, b""),
+        )
+        return until_gap(scan_in_steps(engine, first, end), GAPS_PER_STEP)
 
     def _decode(self, key: bytes) -> Entry:
         return layout.decode_expiry_keys(self._family, [key])[0]

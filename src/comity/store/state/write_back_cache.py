@@ -21,7 +21,7 @@ from comity.store.compat.cursors import bucket_start
 from comity.store.engines import MAX_SKIPPED_RECORDS, Engine, EngineReader, layout
 from comity.store.engines.layout import ABSENT, VALUE, Cell
 from comity.store.engines.staged import StagedEngine
-from comity.store.engines.steps import RecordOrGap
+from comity.store.engines.steps import RecordOrGap, scan_in_steps, until_gap
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.state.change_feed import UNWATCHED
 from comity.store.state.created_keys import CreatedKeys
@@ -50,6 +50,8 @@ GAP_STEPS = 16
 """The progress that a gap counts as; see `Rows.step`."""
 STEP_DELETED_KEYS = 2 * GAP_KEYS
 """About how many deleted keys a step passes over by default."""
+RECORD_STEP_GAPS = 16
+"""The gaps after which `walk_records` stops."""
 PlaceTest = Callable[[bytes], object]
 """A predicate on (key hash + key)."""
 
@@ -429,29 +431,29 @@ class WriteBackCache:
         places = map(itemgetter(0), groupby(merge(*created)))
         return self._existing(self._merge(chain.from_iterable(map(stored, slices)), places))
 
-    def walk_records(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Like `walk`, but yield the (engine key, record) pairs that the engine would hold after a flush.
-        `start` is a hash, which a key may follow.
+    def walk_records(self, start: bytes) -> Iterator[RecordOrGap]:
+        """Like `walk_step`, but yield the (engine key, record) pairs that the engine would hold after a
+        flush. `start` is a hash, which a key may follow. A gap ends the step.
         """
-        family = self.family
-        slices = self.scan_engine_slices(family + start, layout.prefix_end(family))
-        stored = chain.from_iterable(slices)
+        items = scan_in_steps(self.engine, self.family + start, layout.prefix_end(self.family), False)
+        stored = chain.from_iterable(self.rows.reader.in_slices(until_gap(items, RECORD_STEP_GAPS)))
         return self._with_unflushed(stored, start) if self.dirty or self.flushing else stored
 
-    def _with_unflushed(
-        self, stored: Iterator[tuple[bytes, bytes]], start: bytes
-    ) -> Iterator[tuple[bytes, bytes]]:
+    def _with_unflushed(self, stored: Iterator[RecordOrGap], start: bytes) -> Iterator[RecordOrGap]:
         family, dirty, flushing = self.family, self.dirty, self.flushing
-        key_at, previous = len(family) + layout.HASH_BYTES, b""
+        key_at, previous, max_deleted = len(family) + layout.HASH_BYTES, b"", RECORD_STEP_GAPS * GAP_KEYS
         created = ((family + place, b"") for place in self._unflushed_hashed_keys(start))
-        for place, record in merge(stored, created):
+        for place, record in merge(stored, created, key=itemgetter(0)):
+            if record is None or max_deleted <= 0:
+                yield place, None
+                return
             key = place[key_at:]
             cell = dirty.get(key) or flushing.get(key)
             if cell is None:
                 if record:
                     yield place, record
             elif cell[VALUE] is None:
-                self.rows.step()
+                max_deleted -= 1
             elif place != previous:
                 previous = place
                 yield place, encode_cell(cell)

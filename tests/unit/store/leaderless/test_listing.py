@@ -92,7 +92,7 @@ def list_cells(args, cells):
         return replies.error(error.text)
     while True:
         request = PageRequest(1, 1, 1, walk.position, walk.records_per_page, walk.pattern)
-        page = read_page(SimpleNamespace(peek_walk=cells.walk), request, describe)
+        page = read_page(SimpleNamespace(peek_with_pauses=cells.walk), request, describe)
         if reply := walk.on_page(*merge_pages([page], 0)):
             return reply
 

@@ -32,6 +32,9 @@ class TombstoneEngine:
             else:
                 yield key, b""
 
+    def scan_bounded(self, start, end, fills_cache):
+        return self.scan(start, end)
+
 
 def flush(index: ExpiryIndex, engine: MemoryEngine) -> None:
     added, removed = index.begin_flush()
@@ -120,6 +123,7 @@ def test_index_matches_a_set_with_scattered_times_and_half_written_flushes(seed,
     monkeypatch.setattr("comity.store.state.expiry.READ_AHEAD_ENTRIES", 1 + seed % 4)
     monkeypatch.setattr("comity.store.state.stored_expiries.MAX_SPANS", 1 + seed % 5)
     monkeypatch.setattr("comity.store.state.stored_expiries.MAX_HEAD_ENTRIES", 2 + seed % 7)
+    monkeypatch.setattr("comity.store.state.expiry.REMOVALS_PER_CLEAR", 1 + seed % 3)
     chooser, engine, expected, puts = random.Random(seed), MemoryEngine(), set(), None
     times = [base + step for base in (1, 900, 5000, DAY_MS, 2**63 - 2) for step in (0, 1)]
     index = ExpiryIndex(engine, PREFIX)
@@ -136,8 +140,12 @@ def test_index_matches_a_set_with_scattered_times_and_half_written_flushes(seed,
         elif draw < 0.6:
             index.stored_keys_due(at, 9)
         elif draw < 0.7:
-            assert index.first() == min(expected, default=None)
+            first = min(expected, default=None)
+            assert index.first_due(at) == (first if first and first[0] <= at else None)
+            assert index.earliest_ms(at) == (first and first[0])
+            assert draw < 0.65 or index.first() == first
         elif puts is None:
+            engine.write((), index.take_range_to_clear())
             added, removed = index.begin_flush()
             puts = [(layout.expiry_key(FAMILY, *each), None) for each in removed]
             puts += [(layout.expiry_key(FAMILY, *each), b"") for each in added]

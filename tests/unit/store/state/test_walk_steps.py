@@ -70,7 +70,6 @@ def test_whole_walks_over_deleted_keys_report_progress_and_find_each_key(engine,
     for places in (
         lambda: [place for place, _ in cache.walk()],
         lambda: [place for place, _ in cache.walk_selected(0, 0, NameFilter(b"*"))],
-        lambda: [key.removeprefix(cache.family) for key, _ in cache.walk_records(bytes(8))],
     ):
         reports = []
         cache.rows.on_progress = reports.append

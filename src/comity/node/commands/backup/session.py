@@ -26,6 +26,7 @@ from comity.node.runtime.messages.backup import (
 )
 from comity.node.runtime.timers import Timer
 from comity.replica import LINEARIZABLE, NEVER, Answered, Outcome
+from comity.replica.walks import PAUSE
 from comity.store.commands.migration import decode_give_reply
 from comity.store.commands.siblings import split_siblings
 from comity.store.errors import CommandError, StoreError
@@ -269,11 +270,11 @@ class BackupSession:
             raise CommandError(
                 b"ERR this replica cannot list its keys until its resync ends; try again later"
             )
-        cells = group.machine.peek_walk(int.from_bytes(request.position, "big"))
+        cells = group.machine.peek_with_pauses(int.from_bytes(request.position, "big"))
         found: list[tuple[bytes, bytes]] = []
         last, size = -1, 0
         for scanned, (position, name, cell) in enumerate(cells):
-            if (scanned >= MAX_KEYS or size >= MAX_REPLY_BYTES) and position != last:
+            if (name == PAUSE or scanned >= MAX_KEYS or size >= MAX_REPLY_BYTES) and position != last:
                 return found, position.to_bytes(8, "big")
             last, size = position, size + len(name) + len(cell)
             if name[:1] == CLIENT:

@@ -23,6 +23,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.messages.core import DirtyKeysRequest, DirtyKeysResponse
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
+from comity.replica.walks import PAUSE
 from comity.store.commands.migration import decode_give_reply
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.units import MILLISECOND_NS
@@ -80,8 +81,8 @@ class DirtyKeyFeed:
     def _scan(self) -> list[bytes]:
         keys: list[bytes] = []
         last, size = -1, 0
-        for position, name, _ in self.group.machine.peek_walk(self._scan_position or 0):
-            if (len(keys) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES) and position != last:
+        for position, name, _ in self.group.machine.peek_with_pauses(self._scan_position or 0):
+            if (name == PAUSE or len(keys) >= MAX_PAGE_KEYS or size >= MAX_PAGE_BYTES) and position != last:
                 self._scan_position = position
                 return keys
             last = position

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
 from comity.replica import NEVER
+from comity.replica.walks import PAUSE
 from comity.store.leaderless.keyed_store import CLIENT, KeyedStore, Put
 
 MAX_INDEX_BYTES = 16 << 20
@@ -110,8 +111,9 @@ class DeadlineIndex:
         if self.size_bytes >= min(self.limit_bytes, self.share_bytes) and self.has_due(before_ms):
             return
         size, last = 0, -1
-        for count, (place, name, cell) in enumerate(self.store.peek_walk(self._scan_position or 0)):
-            if (count >= SCAN_STEP_RECORDS + extra_records or size >= SCAN_STEP_BYTES) and place != last:
+        for count, (place, name, cell) in enumerate(self.store.peek_with_pauses(self._scan_position or 0)):
+            is_full = count >= SCAN_STEP_RECORDS + extra_records or size >= SCAN_STEP_BYTES
+            if name == PAUSE or (is_full and place != last):
                 self._scan_position = place
                 return
             size, last = size + len(cell), place

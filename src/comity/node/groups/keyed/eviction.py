@@ -17,6 +17,7 @@ from comity.node.groups.internal_requests import submit_one_batch
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.victims import EVICT_ONE_IN
 from comity.node.groups.memory_budget import MemoryBudget
+from comity.replica.walks import PAUSE
 from comity.store.compat.replies import ONE
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.store.state.probe_keys import is_probe_key
@@ -139,8 +140,9 @@ class LeaderlessEviction:
         found: dict[bytes, int] = {}
         read_bytes, last = 0, -1
         following = None
-        for visited, (place, name, cell) in enumerate(replica.machine.peek_walk(start)):
-            if (visited >= STEP_RECORDS * self._speedup or read_bytes >= STEP_BYTES) and place != last:
+        for visited, (place, name, cell) in enumerate(replica.machine.peek_with_pauses(start)):
+            is_full = visited >= STEP_RECORDS * self._speedup or read_bytes >= STEP_BYTES
+            if name == PAUSE or (is_full and place != last):
                 following = place
                 break
             read_bytes, last = read_bytes + len(cell), place

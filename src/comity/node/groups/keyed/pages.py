@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from comity.node.runtime.messages.core import ListedKey, PageReply, PageRequest
+from comity.replica.walks import PAUSE
 from comity.store.compat.cursors import bucket_start
 from comity.store.compat.glob import matcher
 from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
@@ -32,10 +33,10 @@ def read_page(cells: KeyedStore, request: PageRequest, describe: Describe) -> Pa
     matches, limit = matcher(request.pattern), max(min(request.count, PAGE_RECORDS), 1)
     keys: list[ListedKey] = []
     key_bytes = cell_bytes = 0
-    last = -1
-    for visited, (place, name, cell) in enumerate(cells.peek_walk(request.position)):
+    last = bucket_start(request.position)
+    for visited, (place, name, cell) in enumerate(cells.peek_with_pauses(request.position)):
         full = visited >= limit or key_bytes >= PAGE_KEY_BYTES or cell_bytes >= PAGE_RECORD_BYTES
-        if full and bucket_start(place) != last:
+        if (full or name == PAUSE) and bucket_start(place) != last:
             return PageReply(request.incarnation, request.number, keys, bucket_start(place))
         last, cell_bytes = bucket_start(place), cell_bytes + len(cell)
         if name[:1] == CLIENT and matches(name[1:]):

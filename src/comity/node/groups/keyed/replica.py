@@ -385,7 +385,7 @@ class KeyedReplica(KeyedReplicaBase):
         return any(part.may_create_key() for owner in owners for part in owner.in_flight.values())
 
     def count_keys(self, limit: int = scan.MAX_EXACT_COUNT) -> tuple[int | None, bool]:
-        keys, is_exact = scan.count_visible_keys(self.machine.peek_walk, self._record_has_value, limit)
+        keys, is_exact = scan.count_visible_keys(self.machine.peek_with_pauses, self._record_has_value, limit)
         if keys is not None:
             self.last_key_count = keys
         return keys, is_exact
