@@ -51,7 +51,6 @@ class BlockCache:
         for first in {table["start_key"] or b"" for table in tables}:
             # Without an end, the seek would cross all deleted records that follow.
             options, end = bulk_read_options(), first + b"\0"
-            options.set_iterate_lower_bound(first)
             options.set_iterate_upper_bound(end)
             database.iter(options).seek(first)
         self.rebalance(database)

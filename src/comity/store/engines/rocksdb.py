@@ -412,7 +412,8 @@ class RocksEngine:
 
     def _scan(self, options: ReadOptions, start: bytes, end: bytes) -> Scan:
         options.set_readahead_size(SHORT_READ_AHEAD_BYTES)
-        options.set_iterate_lower_bound(start)  # RocksDB keeps only pointers; the scan keeps both alive.
+        # The seek is the lower bound: in rocksdict 0.3.29, `set_iterate_lower_bound` sets the upper one.
+        # RocksDB keeps only a pointer to `end`, which the scan keeps alive.
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
         return self.scan_iterator(self._require_database().iter(options), start, end)
 
