@@ -103,7 +103,7 @@ class ViewCursor:
         if (iterator := self._iterators.get(is_limited)) is None:
             raise self._to_error(ValueError("the view is closed"))
         rounded_up = _bound(_number(end) + (len(end) > BOUND_BYTES))
-        ctypes.memmove(self._upper_bound, rounded_up, BOUND_BYTES)
+        ctypes.memmove(ctypes.c_char_p(self._upper_bound), rounded_up, BOUND_BYTES)
         iterator.seek(start)
         return iterator
 
