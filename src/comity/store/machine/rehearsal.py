@@ -157,7 +157,7 @@ class _RecordingView:
 
     def __init__(self, view: EngineView, is_unwanted: Callable[[], bool]) -> None:
         self._view, self._is_unwanted, self._size = view, is_unwanted, 0
-        self.scan, self.close = view.scan, view.close
+        self.scan, self.scan_bounded, self.close = view.scan, view.scan_bounded, view.close
         self.records: dict[bytes, bytes | None] = {}
 
     def get(self, key: bytes) -> bytes | None:
