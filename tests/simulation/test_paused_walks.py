@@ -41,6 +41,8 @@ def refusals(monkeypatch):
     monkeypatch.setattr("comity.store.leaderless.keyed_store.DELETED_KEYS_PER_PAUSE", 1)
     monkeypatch.setattr("comity.store.persistence.snapshots.GAPS_PER_CHUNK", 1)
     monkeypatch.setattr("comity.store.state.write_back_cache.RECORD_STEP_GAPS", 1)
+    # The scrub of these cases repeats so often that more slices would keep it from ever resting.
+    monkeypatch.setattr("comity.store.machine.stored_digest.GAP_COST_BYTES", 1)
     return counts
 
 
