@@ -186,6 +186,7 @@ async def _count(workload: Workload, clients: list[Client]) -> Counter[str]:
 async def _prepare(workload: Workload, clients: list[Client]) -> None:
     """Write every key or element, and leave caches and batching in their steady state."""
     if workload.is_restricted:
+        await asyncio.sleep(SETTLE_S)  # Or its two rounds would pay for a flush of the earlier workloads.
         await _expect_success(clients[0].send(*RESTRICTED_USER))
         for client in clients:
             await _expect_success(client.send(b"AUTH", b"app", b"secret"))
