@@ -29,7 +29,7 @@ class CommittedTerms:
     """The starts of one replica's committed terms. Nothing is stored or sent until `is_active`."""
 
     def __init__(self, log: DurableLog, recovered: TermStarts, is_active: Callable[[], bool]) -> None:
-        self._log, self._is_active = log, is_active
+        self._log, self.is_active = log, is_active
         self._starts: TermStarts = ()
         self.latest_term = 0
         """The latest term in which an entry is recorded as committed."""
@@ -53,7 +53,7 @@ class CommittedTerms:
     def record(self) -> None:
         """Write the terms that have been committed since the last call to the WAL."""
         log = self._log
-        if log.term(log.commit) > self.latest_term and self._is_active():
+        if log.term(log.commit) > self.latest_term and self.is_active():
             self._replace(self._starts_up_to(log.commit))
             log.disk.write(term_starts_record(self._starts))
 
@@ -69,7 +69,7 @@ class CommittedTerms:
 
     def of_whole_log(self) -> TermStarts:
         """Return the starts of the terms for a peer, including those that are not committed yet."""
-        return self._starts_up_to(self._log.last) if self._is_active() else ()
+        return self._starts_up_to(self._log.last) if self.is_active() else ()
 
     def are_missing_from(self, starts: TermStarts) -> bool:
         """Return True if a peer's `of_whole_log` shows that it lacks an entry that is committed here."""

@@ -21,14 +21,16 @@ from comity.replica.logged import COMMAND, REPLICATE, Entry
 def is_stable(core: RaftCore) -> bool:
     """Return whether the classes of this module apply to a replica.
 
-    Its term is durable and has an entry, it has no pending output, and no change of leader or membership,
-    catch-up or quiescence is under way. A leader has at most one uncommitted entry.
+    Its term is durable, has an entry, and needs no record in `CommittedTerms`. It has no pending output, and
+    no change of leader or membership, catch-up or quiescence is under way. A leader has at most one
+    uncommitted entry.
     """
     elections, log, disk = core.elections, core.log, core.disk
     if (
         core.busy
         or core.quiescence.quiesced
         or log.last_term != elections.term
+        or (core.committed_terms.latest_term != elections.term and core.committed_terms.is_active())
         or disk.synced < disk.hard_state_written
         or len(core.configurations.entries) > 1
     ):
