@@ -123,7 +123,7 @@ def observe(seed, voters, learners, writes_at_once, is_fast):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "voters", "learners", "writes_at_once"),
-    [(1, 4, 0, False), (2, 3, 1, True), (3, 2, 1, False), (4, 3, 0, False)],
+    [(5, 4, 0, False), (2, 3, 1, True), (3, 2, 1, False), (4, 3, 0, False)],
 )
 def test_workload_under_faults_looks_the_same_on_both_paths(
     monkeypatch, seed, voters, learners, writes_at_once
