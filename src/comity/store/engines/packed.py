@@ -20,7 +20,7 @@ from comity.store.engines import Engine, layout
 BLOCK_BYTES = 8 << 10
 """The size limit of a block, unless it has only one record."""
 PACKED_FAMILIES = (layout.FAMILY_CELLS, layout.FAMILY_EXPIRY)
-"""The families with a record for each key. A range deletion always covers the whole of such a family."""
+"""The families with a record for each key. A range deletion may end inside one, but never begins there."""
 DELETED = b"\xff"
 """The change that hides a packed record. No record of those families has this value."""
 
@@ -57,9 +57,19 @@ class PackedEngine:
         return list(map(self.get, keys))
 
     def write(self, puts: Iterable[Put], clear: Sequence[Record] = ()) -> None:
-        if clear:
-            self._blocks.write((), clear)
+        for start, end in clear:
+            self._blocks.write(self._block_cut_at(end), [(start, end)])
         self._changes.write(self._unpacked(puts), clear)
+
+    def _block_cut_at(self, end: bytes) -> list[Record]:
+        """Return the block in which a deleted range ends, if any, without its records before `end`."""
+        family = end[:_FAMILY_BYTES]
+        if end != family and family in self._last_packed:
+            for last, block in self._blocks.scan(end, layout.prefix_end(family)):
+                keys, values = _decode(block)
+                first = bisect_left(keys, end)
+                return [(last, _encode((keys[first:], values[first:])))]
+        return []
 
     def _unpacked(self, puts: Iterable[Put]) -> Iterator[Put]:
         """Pack what can be packed, and yield the other writes."""

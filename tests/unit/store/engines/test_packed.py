@@ -31,6 +31,9 @@ def test_packed_engine_reads_like_a_plain_one_after_any_writes(seed, monkeypatch
     snapshot = [(key, bytes(draw.choice((0, 2, 2, 80)))) for key in KEYS if draw.random() < 0.7]
     for step in range(30):
         puts, clear = snapshot[:9], [layout.keys_range(draw.choice(PREFIXES))] * (step == 20)
+        if step % 4 == 3:  # The reclaimed start of an expiry index.
+            family = layout.family_prefix(draw.choice(PREFIXES), layout.FAMILY_EXPIRY)
+            clear = [(family, layout.expiry_key(family, draw.randrange(1, 5), b""))]
         if not puts or draw.random() < 0.2:
             puts = [(key, draw.choice((None, b"", b"%d" % step))) for key in draw.sample(KEYS, 4)]
         else:
