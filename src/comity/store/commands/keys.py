@@ -246,8 +246,8 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _walk_page(
     ctx: CommandContext, options: ScanOptions, is_wanted: PlaceTest | None
 ) -> Iterator[tuple[bytes, Cell]]:
-    """Return the keys from a cursor on. Outside the log, a long range of deleted keys ends the page, unless
-    it is a first page with room for the whole database.
+    """Return the keys from a cursor on. Outside the log, a long range of deleted keys ends the page. But
+    if the whole database fits into the first page, that page has all keys, as users of Redis expect.
     """
     position = options.cursor.position
     if not ctx.is_local_read:

@@ -277,8 +277,8 @@ class Indexer(Relay):
 def _window_end(context: CommandContext, start: int, max_visits: int) -> int | None:
     """Return the hash at which a step over existing keys ends at the latest, or None for the last one.
 
-    Deleted keys are work too, but each replica holds other ones. So the step covers only as many hashes as
-    twice the keys that it can visit would have if they were spread evenly, and fewer after many deletions.
+    Deleted keys are work too, but each replica holds other ones. So the end depends only on replicated
+    counts: the range holds about twice the keys that the step can visit, and fewer after many deletions.
     """
     if context.format < WITH_INDEXING_WINDOWS:
         return None

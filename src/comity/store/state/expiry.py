@@ -97,8 +97,8 @@ class ExpiryIndex:
 
     def earliest_ms(self, now_ms: int) -> int | None:
         """Return the time of the first entry, or None. If many removed entries precede it, return instead the
-        time after `now_ms` up to which they were passed. That stays the answer until `now_ms` reaches it, so
-        that whoever waits for it is not left waiting.
+        earlier time, after `now_ms`, at which the search paused. The search continues only once `now_ms` has
+        reached that time, so a timer that was set for it stays right.
         """
         stored = self._stored
         if stored.stale_starts:
