@@ -393,7 +393,8 @@ class Simulation:
             return f"the keyspace is still migrating from nodes {found.view.outgoing} to {found.view.nodes}"
         for process in live:
             held = process.host.router.replicas.get(found.number) if process.host is not None else None
-            if held is not None and held.keyed and held.core.status().get("hints"):
+            status = held.core.status() if held is not None and held.keyed else {}
+            if status.get("hints") or status.get("searching_for_hints"):
                 return f"node {process.number} still has undelivered hints"
         if not self.cluster.trial.converges or found.replication != self.cluster.trial.replication:
             return None

@@ -81,9 +81,11 @@ class QuorumCore(RegisterCore):
         return max(self.context.view, stored, key=lambda view: view.epoch)
 
     def start(self, now_ns: int) -> None:
-        """Start building the Merkle trees, and schedule the first anti-entropy round."""
+        """Start finding hints and building the Merkle trees, and schedule the first anti-entropy round."""
         self.report.remember("start", now_ns, self.placement.view)
         self.timestamps.begin_numbering()
+        if self.hints.is_searching:
+            self.hints.search_step(now_ns)
         self.copies.begin_building_trees(now_ns)
         self.anti_entropy.check_settled(now_ns)
         self.anti_entropy.schedule_round(now_ns)
@@ -114,6 +116,9 @@ class QuorumCore(RegisterCore):
             self.copies.build_trees_step(now_ns)
             self.anti_entropy.check_settled(now_ns)
             self.handoff.arm_heartbeat(now_ns)
+        if now_ns >= self.hints.search_deadline_ns:
+            self.hints.search_step(now_ns)
+            self.handoff.arm_heartbeat(now_ns)
         for pending in self.coordinator.phases.overdue(now_ns):
             self.coordinator.retransmit(now_ns, pending)
         if now_ns >= self.handoff.heartbeat_deadline_ns:
@@ -131,6 +136,7 @@ class QuorumCore(RegisterCore):
         copies, rounds = self.copies, self.anti_entropy
         return min(
             copies.build_deadline_ns,
+            self.hints.search_deadline_ns,
             self.coordinator.phases.deadline_ns,
             self.handoff.heartbeat_deadline_ns,
             rounds.retry_ns,
@@ -323,6 +329,7 @@ class QuorumCore(RegisterCore):
             "pending": len(self.coordinator.phases.pending),
             "suspected": sorted(self.handoff.suspected),
             "hints": self.hints.count,
+            "searching_for_hints": self.hints.is_searching,
             "hint_bytes": self.hints.size_bytes,
             "strays": len(self.copies.stray_keys),
             "tombstones": len(self.copies.tombstones),

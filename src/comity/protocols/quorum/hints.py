@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from heapq import heappop, heappush
 from itertools import islice
 
 import msgspec
 
-from comity.protocols.quorum.local_store import LocalStore
+from comity.protocols.quorum.local_store import BUILD_PAUSE_NS, LocalStore
 from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, encode_copy
-from comity.replica import NodeId
+from comity.replica import NEVER, NodeId
+from comity.replica.walks import PAUSE, walk_with_pauses
 
 HINT_KEY_PREFIX = b"h"
 MAX_EXPIRED_HINTS_PER_PASS = 1000
@@ -33,8 +35,20 @@ def hint_key(target: NodeId, key: bytes) -> bytes:
     return HINT_KEY_PREFIX + target.to_bytes(8, "big") + key
 
 
+def _readable(value: bytes | None) -> Hint | None:
+    """Decode a stored hint. Return None if it is missing or damaged."""
+    try:
+        return None if value is None else _decode(value)
+    except msgspec.DecodeError:
+        return None
+
+
 class Hints:
-    """The hints stored on this node, with an in-memory index."""
+    """The hints stored on this node, with an in-memory index.
+
+    Hints lie among all other keys, so after a start a search rebuilds the index in steps. Meanwhile, lookups
+    also ask the storage, and the limits count only the hints that were found so far.
+    """
 
     def __init__(self, copies: LocalStore) -> None:
         self.copies = copies
@@ -48,25 +62,33 @@ class Hints:
         """
         self.count = 0
         self.size_bytes = 0
-        # Only sloppy quorums store hints, and finding them takes a scan of all keys.
-        for _, cell_key, value in self.disk.cells.walk() if self.options.sloppy else ():
-            if cell_key[:1] == HINT_KEY_PREFIX and len(cell_key) >= 9:
-                try:
-                    hint = _decode(value)
-                except msgspec.DecodeError:
-                    continue
-                self.index(int.from_bytes(cell_key[1:9], "big"), cell_key[9:], hint)
-        self._recovered_by_expiry = sorted(
-            (
-                (expires_ms, target, key)
-                for target, held in self.by_target.items()
-                for key, (expires_ms, _) in held.items()
-            ),
-            reverse=True,
-        )
-        """(expiry in ms, target, key) of the hints found at startup, the earliest expiry last. `by_target`
-        has them in storage order instead. Some may have been delivered or renewed since.
+        self.is_searching = self.options.sloppy
+        """Whether stored hints may be missing from the index. Only sloppy quorums store any."""
+        self.search_deadline_ns = NEVER
+        self._search_position = 0
+        self._recovered_count = 0
+        """How many hints from before the start have entered the index. They may exceed the limits."""
+        self._recovered_by_expiry: list[tuple[int, NodeId, bytes]] = []
+        """A heap of the (expiry in ms, target, key) of the hints that the search has found. `by_target` has
+        them in storage order instead. Some may have been delivered or renewed since.
         """
+
+    def search_step(self, now_ns: int) -> None:
+        """Index the hints among the next stored keys. Keys with equal hashes stay in one step."""
+        cells, before = self.disk.cells, self._search_position
+        for count, (position, cell_key, value) in enumerate(walk_with_pauses(cells, before)):
+            is_full = count >= self.options.build_keys or (count and cells.full)
+            if (is_full or cell_key == PAUSE) and position > before:
+                self._search_position, self.search_deadline_ns = position, now_ns + BUILD_PAUSE_NS
+                return
+            before = position
+            if cell_key[:1] == HINT_KEY_PREFIX and len(cell_key) >= 9 and (hint := _readable(value)):
+                target, key = int.from_bytes(cell_key[1:9], "big"), cell_key[9:]
+                if key not in self.by_target.get(target, ()):
+                    self.index(target, key, hint)
+                    self._recovered_count += 1
+                    heappush(self._recovered_by_expiry, (hint.expires_ms, target, key))
+        self.is_searching, self.search_deadline_ns = False, NEVER
 
     def index(self, target: NodeId, key: bytes, hint: Hint) -> None:
         """Add a stored hint to the index and the totals, replacing any earlier entry."""
@@ -87,15 +109,20 @@ class Hints:
 
     def get(self, target: NodeId, key: bytes) -> Copy:
         """Return the copy of `key` kept for `target`, or `EMPTY_COPY`."""
-        if key not in self.by_target.get(target, ()):
+        is_indexed = key in self.by_target.get(target, ())
+        if not (is_indexed or self.is_searching):
             return EMPTY_COPY
-        cell = self.disk.cells.get(hint_key(target, key))
-        return decode_copy(_decode(cell).cell) if cell is not None else EMPTY_COPY
+        hint = _readable(self.disk.cells.get(hint_key(target, key)))
+        # `expire` sees only the index, and an expired hint could bring back a deleted key.
+        if hint is None or (not is_indexed and hint.expires_ms <= self.copies.stamps.wall_ms()):
+            return EMPTY_COPY
+        return decode_copy(hint.cell)
 
     def merged_for_key(self, key: bytes) -> Copy:
         """Return the merge of the hints for `key` across all targets."""
         copy = EMPTY_COPY
-        for target in self.by_target:
+        members = self.copies.placement.view.everyone() if self.is_searching else ()
+        for target in dict.fromkeys([*self.by_target, *members]):
             copy = self.copies.merge(copy, self.get(target, key))
         return copy
 
@@ -114,6 +141,8 @@ class Hints:
         ):
             self.report.count("hints_refused")
             return False
+        if held.entries and key not in self.by_target.get(target, ()):
+            self._recovered_count += 1
         hint = Hint(self.copies.stamps.wall_ms() + options.hint_expiry_ns // 1_000_000, cell)
         self.disk.put(hint_key(target, key), _encode(hint))
         self.index(target, key, hint)
@@ -139,9 +168,9 @@ class Hints:
                 self.drop(target, key)
                 self.report.count("hints_expired")
         for _ in range(MAX_EXPIRED_HINTS_PER_PASS):
-            if not self._recovered_by_expiry or self._recovered_by_expiry[-1][0] > now_ms:
+            if not self._recovered_by_expiry or self._recovered_by_expiry[0][0] > now_ms:
                 break
-            _, target, key = self._recovered_by_expiry.pop()
+            _, target, key = heappop(self._recovered_by_expiry)
             entry = self.by_target.get(target, {}).get(key)
             if entry is not None and entry[0] <= now_ms:
                 self.drop(target, key)
@@ -152,9 +181,12 @@ class Hints:
         held = sum(map(len, self.by_target.values()))
         if held != self.count or self.size_bytes < 0 or bool(self.size_bytes) != bool(held):
             return f"{self.count} hints of {self.size_bytes} bytes are counted, but {held} are held"
-        return "" if held <= self.options.hint_entries else f"{held} hints exceed hint_entries"
+        limit = self.options.hint_entries + self._recovered_count
+        return "" if held <= limit else f"{held} hints exceed hint_entries"
 
     def find_storage_violation(self) -> str:
         """Scan the store and describe any mismatch with the hint count, or return ""."""
+        if self.is_searching:
+            return ""
         stored = sum(cell_key[:1] == HINT_KEY_PREFIX for _, cell_key, _ in self.disk.cells.walk())
         return "" if stored == self.count else f"{self.count} hints are counted, {stored} are stored"

@@ -71,7 +71,8 @@ class Replica:
         If `values` is false, the result may omit the values and keep only their tags.
         """
         cell = self.copies.cells.get(CLIENT + key)
-        hinted = self.hints.merged_for_key(key) if self.hints.by_target else EMPTY_COPY
+        hints = self.hints
+        hinted = hints.merged_for_key(key) if hints.by_target or hints.is_searching else EMPTY_COPY
         if not hinted.entries and (values or cell is None or len(cell) <= STRIP_VALUES_ABOVE_BYTES):
             return cell
         copy = self.copies.merge(decode_copy(cell), hinted)

@@ -190,11 +190,55 @@ def test_hints_expire_on_time_after_a_restart() -> None:
     cluster.crash(4)
     cluster.restart(4)
     hints = cluster.nodes[4].core.hints
+    cluster.run(100 * MS)
     assert hints.count == 20
-    cluster.run(1800 * MS)
+    cluster.run(1700 * MS)
     assert set(hints.by_target[2]) == set(keys[10:20])
     cluster.run(1500 * MS)
     assert hints.count == 0
+
+
+def restarted_with_hints(down_ns: int = 0) -> tuple[Cluster, Any, list[bytes]]:
+    """Return a cluster, the core of a node that has only begun to search for its hints, and their keys."""
+    cluster = Cluster(1, (1, 2, 3, 4), fast(n=3, w=1, sloppy=True, hint_entries=20))
+    cluster.crash(2)
+    keys = [b"%d" % key for key in range(200) if preference(b"%d" % key, (1, 2, 3, 4))[3] == 4][:20]
+    cell = encode_copy(Copy(((1, EPOCH_MS * MS, (b"new",)),)))
+    for key in keys:
+        assert cluster.nodes[4].core.replica.accept_store(cluster.now_ns, 1, Store(7, key, cell, 2))
+    cluster.end_turn(cluster.nodes[4])
+    cluster.run(500 * MS)
+    cluster.crash(4)
+    cluster.run(down_ns)
+    cluster.restart(4)
+    core = cluster.nodes[4].core
+    assert core.status()["searching_for_hints"]
+    assert core.hints.count <= core.options.build_keys
+    return cluster, core, keys
+
+
+def test_hints_not_found_yet_are_read_merged_and_later_delivered() -> None:
+    cluster, core, keys = restarted_with_hints()
+    older = encode_copy(Copy(((1, EPOCH_MS * MS - 1, (b"old",)),)))
+    for key in keys:
+        assert core.replica.accept_store(cluster.now_ns, 1, Store(8, key, older, 2))
+        assert core.client_value(core.replica.read_copy(key, True)) == b"new"
+    assert core.replica.accept_store(cluster.now_ns, 1, Store(9, keys[0], older, 3))  # The 21st.
+    cluster.end_turn(cluster.nodes[4])
+    cluster.run(50 * MS)
+    assert not core.status()["searching_for_hints"]
+    assert set(core.hints.by_target[2]) == set(keys)
+    core.deep_check()
+    cluster.restart(2)
+    cluster.run(SECOND)
+    assert core.hints.count == 0
+    assert {cluster.nodes[2].core.copies.get(key).value for key in keys} == {b"new"}
+
+
+def test_expired_hints_not_found_yet_are_not_read() -> None:
+    _, core, keys = restarted_with_hints(down_ns=4 * SECOND)
+    for key in set(keys).difference(core.hints.by_target.get(2, ())):
+        assert core.replica.read_copy(key, True) is None
 
 
 @pytest.mark.slow

@@ -70,7 +70,9 @@ class DirtyKeyFeed:
         changed = len(keys)
         if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
-        has_unlisted_keys = group.core.status().get("hints") or group.core.has_unmerged_keys
+        status = group.core.status()
+        may_have_hints = status.get("hints") or status.get("searching_for_hints")
+        has_unlisted_keys = may_have_hints or group.core.has_unmerged_keys
         quiesced = group.idle and context.catalogue_version >= since and not has_unlisted_keys
         more = bool(self.dirty_keys) or self._scan_position is not None
         self.last_response = DirtyKeysResponse(
