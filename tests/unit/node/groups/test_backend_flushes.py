@@ -12,6 +12,7 @@ from comity.formats.versions import SUPPORTED, WITH_FLUSH_PAGES, Formats
 from comity.node.groups.external.layout import DIVIDED, NODES
 from comity.protocols.engine.contract import MARKS, VALUES, EngineError, Rejected, Unavailable
 from comity.simulator.runtime.external_backend import SimulatedEngine
+from comity.units import SECOND_NS
 
 pytestmark = pytest.mark.slow
 
@@ -141,3 +142,34 @@ def test_flush_during_a_migration_marks_each_key(monkeypatch):
     assert client("FLUSHDB") == OK
     assert data_rows(cluster) == []
     assert sum(place.startswith(MARKS) for place in cluster.foreign.rows[group.core.space.name]) == 10
+
+
+@pytest.mark.parametrize(("error", "reply"), [(Unavailable, OK), (EngineError, "INDETERMINATE")])
+@pytest.mark.parametrize("is_in_call", [False, True])
+def test_failing_flush_is_answered_when_its_keyspace_is_dropped(monkeypatch, error, reply, is_in_call):
+    cluster = started(3, BackendCluster)
+    cluster.run(400)
+    cluster.migrate(f"CREATE far {ENGINE} SHARDS 1 REPLICAS 1 NODES 3")
+    client, calls = Client(cluster, 3), []
+
+    def fail(*call):
+        calls.append(call)
+        raise error("trouble")
+
+    monkeypatch.setattr(SimulatedEngine, "delete_values", fail)
+    monkeypatch.setattr("comity.node.groups.external.flush_pages.RETRY_NS", SECOND_NS)
+    assert client("CONFIG SET flushall-keyspaces yes") == OK
+    client.send("FLUSHALL")
+    cluster.run(200)
+    assert calls
+    if is_in_call:
+        cluster.delayed = []
+        cluster.run(1000)
+    assert Client(cluster, 1)("KEYSPACE DROP far DELETE") == OK
+    cluster.run(200)
+    assert not any(each.is_external for each in cluster.hosts[3].router.replicas.values())
+    monkeypatch.setattr(SimulatedEngine, "read", fail)
+    monkeypatch.setattr(SimulatedEngine, "write", fail)
+    cluster.release_calls()
+    (answer,) = client.receive(within_ms=10_000)
+    assert answer.startswith(reply)

@@ -65,18 +65,22 @@ class _Step:
     request: ClientRequest
     is_in_doubt: bool = False
     """Whether an attempt may have deleted keys, or may yet."""
+    is_last_attempt: bool = False
 
 
 @dataclass(eq=False)
 class FlushPages:
-    """Executes the steps of one replica. `on_deleted` is told whether the deletion may still be under way."""
+    """Executes the steps of one replica."""
 
     group: KeyedReplica
     core: EngineCore
     on_deleted: Callable[[bool], None]
+    """Called when keys may be gone. Its argument is True if a delayed attempt may delete more."""
     deliver: Callable[[ClientRequest, bytes], None]
     deadline_ns: int = NEVER
+    _running: list[_Step] = field(default_factory=list)
     _waiting: list[_Step] = field(default_factory=list)
+    """The steps that have failed, and are repeated at `deadline_ns`."""
 
     def begin(self, request: ClientRequest) -> None:
         """Start a step."""
@@ -89,7 +93,18 @@ class FlushPages:
             for step in steps:
                 self._attempt(step)
 
+    def give_up(self) -> None:
+        """Repeat none of the current steps, because the replica may get no further `tick`."""
+        for step in self._running:
+            step.is_last_attempt = True
+        steps, self._waiting, self.deadline_ns = self._waiting, [], NEVER
+        for step in steps:
+            if step.is_in_doubt:
+                self.on_deleted(True)
+            self.deliver(step.request, INDETERMINATE if step.is_in_doubt else MOVED)
+
     def _attempt(self, step: _Step) -> None:
+        self._running.append(step)
         position = int(step.request.commands[0][2])
         start = VALUES + position.to_bytes(PLACE_BYTES - len(VALUES))
         may_delete = not (self.core.marks_changed_keys or self.group.frozen)
@@ -100,6 +115,7 @@ class FlushPages:
         )
 
     def _on_page(self, step: _Step, page: _Page | None) -> None:
+        self._running.remove(step)
         if page is not None or step.is_in_doubt:
             self.on_deleted(False)
         if page is None:
@@ -109,10 +125,11 @@ class FlushPages:
         self.deliver(step.request, resp.array([cursor, resp.array([*map(resp.bulk, page.left_keys)])]))
 
     def _on_failed(self, step: _Step, error: EngineError) -> None:
+        self._running.remove(step)
         context = self.group.context
         step.is_in_doubt |= not isinstance(error, Unavailable | Rejected | Fenced)
         is_late = context.now_ns - step.request.arrived_ns >= context.bounds.request_deadline_ns
-        is_final = is_late or isinstance(error, Rejected | Fenced)
+        is_final = is_late or step.is_last_attempt or isinstance(error, Rejected | Fenced)
         if step.is_in_doubt:
             self.on_deleted(is_final)
         if not is_final:
@@ -120,7 +137,7 @@ class FlushPages:
             self.deadline_ns = min(self.deadline_ns, context.now_ns + RETRY_NS)
         elif step.is_in_doubt:
             self.deliver(step.request, INDETERMINATE)
-        elif isinstance(error, Fenced):
+        elif step.is_last_attempt or isinstance(error, Fenced):
             self.deliver(step.request, MOVED)
         else:
             reason = REASON_INVALID if isinstance(error, Rejected) else REASON_BUSY

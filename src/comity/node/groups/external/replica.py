@@ -286,6 +286,10 @@ class ExternalGroup(KeyedReplica):
             return True
         return False
 
+    def fail_pending(self) -> None:
+        super().fail_pending()
+        self.flush_pages.give_up()
+
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
         self._deliver_one(listing.request, answer)
