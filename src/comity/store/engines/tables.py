@@ -34,6 +34,7 @@ rewrites the first sorted level. RocksDB divides it into compactions of `TABLES_
 """
 FLUSH_POLL_SECONDS = 0.001
 DIVIDER_BYTES = 32
+"""How much of a table's first key `dividers` uses. A client's key may be very long."""
 
 
 @dataclass(slots=True)
@@ -121,10 +122,11 @@ class RocksTables:
         return self.survey().table_bytes(start, end)
 
     def dividers(self, clear: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes | None]]:
-        """Return a deletion for each table that begins in a large range of `clear`, to write with it.
+        """Return a deletion for each table that begins in a large range of `clear`. They must be written
+        before any new key of that range, and then delete nothing more than the range does.
 
-        RocksDB divides a compaction only at keys. Without any, it would read the whole range in one, which
-        keeps level 0 waiting, frees nothing until it ends, and starts again after a restart.
+        RocksDB divides a compaction only at keys. Without any, it would read the whole range in one
+        compaction, which keeps level 0 waiting, frees nothing until it ends, and starts anew after a restart.
         """
         large = [(start, end) for start, end in clear if len(start) <= layout.PREFIX_BYTES + 1]
         survey = self.survey() if large else Survey()

@@ -55,7 +55,7 @@ class ViewCursor:
         unlimited = database.iter(options)
         options.set_max_skippable_internal_keys(MAX_SKIPPED_RECORDS)
         self._iterators = {False: unlimited, True: database.iter(options)}
-        """By whether they give up. A close on another thread may remove them at any time."""
+        """By whether a move is limited to `MAX_SKIPPED_RECORDS`. Another thread may `close` at any time."""
 
     def close(self) -> None:
         """Release the iterators, which would keep the database open even from an error's traceback."""
@@ -67,7 +67,8 @@ class ViewCursor:
         try:
             if iterator.key() == key:
                 return cast("bytes", iterator.value())
-            self._has_given_up(iterator)  # Either way it is missing: it would precede all deleted records.
+            # This only raises errors. A seek finds an existing key before it crosses any deleted record.
+            self._has_given_up(iterator)
             return None
         finally:
             del iterator

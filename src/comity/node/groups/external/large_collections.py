@@ -1,6 +1,6 @@
 """The collections that have used up half of their backend's limit, for a warning in the status.
 
-A replica learns of one when a command uses it, as any that grows is used. Other nodes may shrink or delete
+A replica learns of one when a command uses it, so it cannot grow unnoticed. Other nodes may shrink or delete
 it, so the replica then reads its row again from time to time.
 """
 
@@ -31,7 +31,7 @@ def _read(space: Space, key: bytes, engine: Engine) -> Row:
 
 
 class LargeCollections:
-    """Those of one replica. `measure` returns the size of the collection in a row, or 0 if it has none."""
+    """One replica's large collections. `measure` returns the size of the collection in a row, or 0."""
 
     def __init__(
         self, context: NodeContext, core: EngineCore, measure: Callable[[Row, Abilities], int]

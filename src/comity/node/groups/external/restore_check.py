@@ -130,7 +130,8 @@ class RestoreCheck:
             return
         counter = max(counter, self._counter) + 1
         space, end_ms = self.core.space, now_ms + MARK_LIFETIME_MS
-        data = counter.to_bytes(8) + b"-"  # A flush deletes the watches that have nothing after their token.
+        # Without the last byte, a flush would take the row for a watch from before format 16, and delete it.
+        data = counter.to_bytes(8) + b"-"
         mark = mark._replace(value=encode_register(data, now_ms, end_ms), expires_ms=end_ms)
         checked, size_bytes = self._seen, self._seen_bytes
         self._checked, self._seen, self._seen_bytes, self._has_used_keys = checked, {}, 0, False
