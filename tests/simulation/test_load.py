@@ -62,7 +62,7 @@ def test_handover_under_overload_needs_no_further_election(monkeypatch: pytest.M
 
     monkeypatch.setattr(Elections, "become_candidate", campaign)
     monkeypatch.setattr(Elections, "become_leader", win)
-    assert run_case(load_case(320)).violation is None
+    assert run_case(load_case(348)).violation is None
     assert slow_handovers
     assert not began_ns, "a handover was not won in its term"
 
