@@ -23,7 +23,7 @@ MIN_SHARE_IN_TIME = 0.9
 
 
 class Bulk:
-    """Adds what it sees to `seen`, as the steady clients do, and calls `sample` between its requests."""
+    """Records results in `seen`, like the steady clients, and calls `sample` between its requests."""
 
     def __init__(self, port: int, data: DataSet, seen: Experience, sample: Callable[[], None]) -> None:
         self._port, self._data, self._seen, self._sample = port, data, seen, sample

@@ -1,4 +1,4 @@
-"""After servers go back to earlier copies, whatever remembers the abandoned history misleads nobody."""
+"""After servers go back to earlier copies, the abandoned history causes no false reply or silent gap."""
 
 import pytest
 

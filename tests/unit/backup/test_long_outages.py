@@ -1,4 +1,4 @@
-"""A snapshot continues after its bucket was away, and a node frees the view that nobody will read on."""
+"""A snapshot continues after its bucket was away, and a node frees the view of an abandoned snapshot."""
 
 from contextlib import contextmanager
 from random import Random

@@ -1,7 +1,7 @@
-"""Keeps a script's own errors apart from a node's rejections, so that nobody runs the script again.
+"""Keeps a script's own errors apart from a node's rejections, so that the script is never run again.
 
 A script can return any bytes, while nodes and clients recognize a rejection by its bytes. Within a node, the
-type `ScriptFailure` tells the two apart. Whoever rebuilds a reply from plain bytes restores that type: the
+type `ScriptFailure` tells the two apart. Code that rebuilds a reply from bytes restores that type: the
 proxy from `RelayedWithContexts.script_failures` or from a settled ticket, and a combined pipeline from the
 reply to its EXEC. A client sees only bytes, so an error that it would misread is reworded.
 """

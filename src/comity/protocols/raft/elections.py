@@ -308,7 +308,7 @@ class Elections:
         """Return the term of a new election.
 
         If a majority was put back to old copies, the next terms were used in a history that it has forgotten.
-        A random step avoids them, so that whoever remembers that history can tell the two apart.
+        A random step avoids them, so that a replica that remembers that history can tell the two apart.
         """
         step = self.context.stream("raft.term").between(1, MAX_TERM_STEP) if self.may_repeat_term else 1
         return self.term + step

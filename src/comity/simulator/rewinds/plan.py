@@ -1,4 +1,4 @@
-"""Plans the rewind part of a seed: who goes back, who remembers, and how far each history grows."""
+"""Plans the rewind part of a seed: which nodes go back, and how far each history grows."""
 
 from __future__ import annotations
 

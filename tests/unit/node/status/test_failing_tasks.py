@@ -48,7 +48,7 @@ ABOUT_NO_TASK = (
     # The start
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
     *("messages need transactions", "quota is unknown"),
-    # Work that goes on by a slower way
+    # Work that continues with a slower method
     "expiry index is unusable",
     # Work that is done
     *("backend went back", "file restored", "siblings dropped", "torn end of the log cut"),
