@@ -20,6 +20,8 @@ from comity.units import SECOND_NS
 
 SILENCE_NS = 10 * SECOND_NS
 """Either side of a comparison stops waiting for the other after this long without a message."""
+MIN_ABANDONED_BYTES = 256 << 20
+"""A reading is given up once its group has lost this much, and three quarters of its size."""
 MAX_HOLD_NS = SECOND_NS
 """How long applying may pause at a marker, for an earlier flush to end."""
 
@@ -40,6 +42,15 @@ class Reading:
     """When the marker was applied, or 0 unless the flush is awaited."""
     engine_failures: int = 0
     """The engine's failed writes until the marker. The recovery from another one closes all views."""
+
+    def keeps_mostly_deleted_data(self) -> bool:
+        """Return whether the view delays the return of much disk space, as after a flush. A paced reading
+        takes hours, and a new one of the remaining data is shorter.
+        """
+        if self.stage != "reading" or self.task is None or self.stored is None:
+            return False
+        before, now = self.stored.meta.weight, self.replica.machine.context.weight
+        return 4 * now < before and before - now >= MIN_ABANDONED_BYTES
 
     def has_marker_state(self) -> bool:
         """Return whether the view shows the state at the marker. A slow flush or a snapshot prevents that."""
@@ -176,6 +187,9 @@ class Digests:
             is_gone = jobs.replicas.get(group) is not reading.replica
             if is_gone or jobs.disk_full or now_ns - reading.queried_ns > SILENCE_NS:
                 self.end(group)
+            elif reading.keeps_mostly_deleted_data():
+                self._release(reading)
+                self._advance(reading, "missed")
         self.largest_keys = {
             group: keys for group, keys in self.largest_keys.items() if group in jobs.replicas
         }

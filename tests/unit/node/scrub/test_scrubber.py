@@ -1,5 +1,7 @@
 """The scrub finds differing replicas and damaged segments, on request and by itself."""
 
+from itertools import repeat
+
 import pytest
 from tests.support.scrubbing_cluster import ScrubbingCluster
 from tests.support.settled_cluster import settled_cluster
@@ -7,7 +9,7 @@ from tests.support.waiting import run_until
 
 from comity.formats.versions import WITH_REPLICA_COMPARISON, Formats
 from comity.node.runtime.messages import core as messages
-from comity.node.scrub import files, scrubber
+from comity.node.scrub import digests, files, scrubber
 from comity.node.scrub.comparison import judge
 from comity.replica import Members
 from comity.store.machine import stored_digest
@@ -219,3 +221,20 @@ def test_before_finalize_only_checksums_are_verified():
     assert [(each.kind, each.name) for each in heard] == [("wal", name)]
     assert (status.compares, status.shards, status.damage) == (False, (), tuple(heard))
     assert max(cluster.kinds) < messages.KIND_SCRUB_REQUEST
+
+
+@pytest.mark.slow
+def test_flush_ends_a_comparison_whose_view_would_keep_the_disk_space(cluster, monkeypatch):
+    monkeypatch.setattr(digests, "MIN_ABANDONED_BYTES", 1000)
+    slices = stored_digest.StoredDigest.slices
+    monkeypatch.setattr(
+        stored_digest.StoredDigest, "slices", lambda self: repeat(None) if self.meta.keys else slices(self)
+    )
+    closed = []
+    monkeypatch.setattr(stored_digest.StoredDigest, "close", lambda self: closed.append(self.meta.keys))
+    cluster.call(1, ("COMITY.SCRUB", "START"))
+    cluster.run(2000)
+    assert not closed
+    cluster.call(1, ("FLUSHALL",))
+    run_until(cluster.run, lambda: closed.count(2) >= 3, within_ms=1000)
+    run_until(cluster.run, lambda: verdict_of(cluster) and verdict_of(cluster).outcome == "agreed")
