@@ -22,6 +22,7 @@ FOREIGN = {
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"),
     *("enable_ipv6", "tls_config", "basic_auth", "ComityClocksDiffer"),
     *("visibility_timeout", "acks_late", "pg_signal_backend", "verify_version"),
+    *("failure_ttl", "result_ttl", "dead_max_jobs", "dead_message_ttl"),
     *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD", "WITH_REVERSE"),
     *("Ki", "Mi", "Gi", "Ti", "TiB", "_s"),
 }
