@@ -323,19 +323,6 @@ class TransactionalEngine(Engine, Protocol):
         """
 
 
-class FlushingEngine(TransactionalEngine, Protocol):
-    """A driver whose backend deletes the keys of a flush without sending them."""
-
-    def delete_values(self, space: Space, start: bytes, most: int, guard: Row) -> tuple[bytes, bool] | None:
-        """Delete a page of about `most` rows of `VALUES` from `start` on, and the watches of their keys, in
-        one atomic step. Leave divided collections and the probe's keys. `node.groups.external.layout`
-        describes the rows.
-
-        Return where the page ends, and whether it has rows left. The end has `PLACE_BYTES`, or is that of
-        `VALUES`. If the row `guard` has another version, delete nothing and return None.
-        """
-
-
 class AttachableEngine(Engine, Protocol):
     """A driver whose spaces can be listed, and attached to another cluster."""
 

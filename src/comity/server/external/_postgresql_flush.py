@@ -1,4 +1,4 @@
-"""The SQL with which a flush deletes a page of values; see `FlushingEngine`.
+"""The SQL with which a flush deletes a page of values; see `node.groups.external.flush_pages`.
 
 It locks the whole space, because it does not know the keys. It chooses the page first, so that other writers
 do not wait while the rows are read from the disk.

@@ -345,7 +345,7 @@ class PostgreSQL:
         return [conditions[at] for at in stale] or Committed(version)
 
     def delete_values(self, space: Space, start: bytes, most: int, guard: Row) -> tuple[bytes, bool] | None:
-        """Delete a page of values for a flush; see `FlushingEngine`."""
+        """Delete a page of values for a flush; see `node.groups.external.flush_pages`."""
         given: dict[str, Parameter] = {"start": start, "most": most, "guard": guard.place}
         given |= {"version": guard.version, **space._asdict()}
         ((fence, end, has_left_rows),) = self._run(DELETE_VALUES, given, writes=True, has_ranges=True)

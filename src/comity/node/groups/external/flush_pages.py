@@ -5,6 +5,11 @@ nodes may be too many for one call, and lists them for DEL.
 
 A step may be repeated, but a delayed one must not delete what is written after the flush has ended. So it
 depends on the version of the row `PROBE`, and a step whose reply was lost is ruled out by writing that row.
+
+A step calls the driver's `delete_values(space, start, most, guard)`, which is private because it depends on
+the `layout`. It atomically deletes about `most` rows of `VALUES` from `start` on, but not the probe's keys.
+It returns where the page ends, and whether it has rows left. The end has `PLACE_BYTES`, or is that of
+`VALUES`. If the row `guard` has another version, it deletes nothing and returns None.
 """
 
 from __future__ import annotations
