@@ -360,8 +360,7 @@ class ExternalGroup(KeyedReplica):
         return self.executor.collection_bytes(row, abilities)
 
     def status(self) -> dict[str, Any]:
-        large = self.large_collections.describe()
-        return super().status() | ({"large_collections": large} if large else {})
+        return super().status() | {"large_collections": self.large_collections.describe()}
 
     def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""
