@@ -851,8 +851,6 @@ class _Upcalls:
 
     def on_format_changed(self) -> None:
         self._node.old_copies.start_announcing()
-        for group in self._node.router.log_replicas():  # Raft may now record its committed terms.
-            self._node.context.dirty_groups[group.key] = None
 
     def on_readmitted(self) -> None:
         self._hooks.restart()

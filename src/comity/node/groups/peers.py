@@ -374,6 +374,8 @@ class Peers:
         for node, formats in self.formats_by_node.items():
             if node not in self.members and self.format_rejection(node, formats) and self.links.pop(node, ""):
                 self.links_changed = self.context.background_due = True
+        for group in self.router.log_replicas():  # Raft may now record its committed terms.
+            self.context.dirty_groups[group.key] = None
         self.listener.on_format_changed()
 
     def progress_for(self, peer: NodeId) -> int:
