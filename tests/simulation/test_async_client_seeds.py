@@ -165,7 +165,7 @@ RARE = ["append not done", "append unknown", "append no answer", "fenced write u
 @pytest.mark.parametrize(
     ("seeds", "situations"),
     [
-        pytest.param(range(1, 4), USUAL, id="few"),
+        pytest.param((10, 13, 20), USUAL, id="few"),
         pytest.param(range(1, 201), USUAL + RARE, id="many", marks=pytest.mark.soak),
     ],
 )
