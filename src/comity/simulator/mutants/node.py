@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -34,9 +34,9 @@ _skipped_sequences: dict[int, set[int]] = {}
 """The batch sequence numbers that `admit_gaps` has skipped, by `id` of the origin's row."""
 
 
-def recover_torn(segments: Iterable[tuple[str, bytes]], durable: int = 0) -> WriteAheadLog:
+def recover_torn(*arguments: Any) -> WriteAheadLog:
     """Recover the WAL without truncating its torn tail."""
-    journal = _recover(segments, durable)
+    journal = _recover(*arguments)
     journal.truncations.clear()
     return journal
 
