@@ -152,7 +152,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 300
           readinessProbe:
-            httpGet: {path: /readyz, port: admin, scheme: HTTPS}
+            httpGet: {path: "/readyz?caught-up", port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           livenessProbe:  # Not /readyz: a restart does not help a node that has no quorum.

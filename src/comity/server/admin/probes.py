@@ -36,6 +36,8 @@ def answer_probe(host: Host, request: Request) -> Response | None:
     match sorted(parse_qsl(request.query, keep_blank_values=True)):
         case []:
             ready = host.readiness.can_serve()
+        case [("caught-up", "" | "1" | "true")]:
+            ready = host.readiness.has_caught_up() and host.readiness.can_serve()
         case [("keyspace", name)] if name:
             ready = host.readiness.can_serve_keyspace(name)
         case [("writes", "" | "1" | "true")]:
@@ -52,6 +54,7 @@ def answer_probe(host: Host, request: Request) -> Response | None:
         case _:
             # Ignoring a misspelled parameter would silently turn the check into a weaker one.
             return error_response(
-                400, "the parameters are keyspace=NAME and either writes or leader, and each may appear once"
+                400,
+                "the parameters are keyspace=NAME and one of writes, leader and caught-up, each at most once",
             )
     return OK if ready else NOT_READY
