@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import fail
+from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
 from comity.cli.value_options import size_option
 from comity.ops.bench import TESTS, BenchResult, LoadGenerator
-from comity.ops.redis_connection import database_in, reject_connection_options, resolve_url
+from comity.ops.redis_connection import database_in, reject_connection_options, serving_address
 
 
 def bench(
@@ -40,10 +40,11 @@ def bench(
         if name not in TESTS:
             raise typer.BadParameter(f"unknown test {name!r}; choose from {', '.join(TESTS)}")
     try:
-        host, _, port = resolve_url(url)[0].rpartition(":")
         reject_connection_options(url)
         if database := database_in(url):
             raise ValueError(f"the benchmark runs in database 0; remove '/{database}' from --url")
+        with exit_on_error("bench"):
+            host, _, port = serving_address(url).rpartition(":")
     except ValueError as error:
         fail("bench", str(error), 2)
     load = LoadGenerator(host.strip("[]"), int(port), clients, pipeline, size, keys)

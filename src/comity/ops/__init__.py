@@ -16,7 +16,7 @@ The larger commands have a folder each:
 The other modules, by subject:
 
     Reaching a cluster   cluster_lookup, profile, login, own_node, server_identity
-    Talking to it        redis_connection, admin_http, outcomes, reply_text
+    Talking to it        node_choice, redis_connection, admin_http, outcomes, reply_text
     Its state            node_status, keyspace_status, copy_progress, settled
     Changing it          member_checks, gateway, charter, keyspace_creation
     Backups              backup_control, backup_common

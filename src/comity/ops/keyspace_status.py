@@ -16,6 +16,7 @@ from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.group_status import GroupStatus
 from comity.observe.tolerant import decode
 from comity.ops.errors import CommandError
+from comity.ops.node_choice import standing_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
 from comity.ops.settled import (
@@ -105,7 +106,8 @@ def query_keyspaces(address: str, name: str = "") -> list[KeyspaceStatus]:
 
 
 def addresses(url: str) -> dict[int, str]:
-    """Return the Redis addresses of the responding nodes by node ID, with the metadata group's leader first.
+    """Return the Redis addresses of the responding nodes by node ID. Those that serve come first, and
+    among them the metadata group's leader.
 
     Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if no node responds.
     """
@@ -113,9 +115,11 @@ def addresses(url: str) -> dict[int, str]:
 
 
 def _leader_first(members: Sequence[NodeStatus]) -> dict[int, str]:
-    seen = [each for each in members if each.status is not None]
+    standings = {each.node: standing_of(each.status) for each in members if each.status is not None}
+    seen = [each for each in members if each.node in standings]
     leaders = {each.group("default").leader for each in seen}
-    return {each.node: each.redis for each in sorted(seen, key=lambda each: each.node not in leaders)}
+    seen.sort(key=lambda each: (standings[each.node], each.node not in leaders))
+    return {each.node: each.redis for each in seen}
 
 
 def keyspace_statuses(url: str, name: str = "") -> list[KeyspaceStatus]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 from comity.observe.status import decode_status
 from comity.ops import admin_http
@@ -15,6 +15,7 @@ from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.cluster_lookup import DEFAULT_NODES, find_cluster
 from comity.ops.errors import CommandError
 from comity.ops.login import Login, current, login_in, parse_url_option, use
+from comity.ops.node_choice import Standing, rank_nodes
 from comity.parsing.urls import reject_bare_number
 from comity.security.redaction import redact_url
 from comity.version import TOOL_LIBRARY
@@ -24,6 +25,8 @@ REPLY_TIMEOUT_S = 20.0
 COMPLETION_TIMEOUT_S = 1.0
 """The reply timeout of queries for shell completion."""
 ADMIN_TOKEN_LIFETIME_S = 60
+
+T = TypeVar("T")
 
 
 def parse_options(options: list[str] | None) -> dict[str, str]:
@@ -141,7 +144,7 @@ def connect(
 
 
 def execute(url: str, *args: str) -> Any:
-    """Send a command to the first reachable node and return its reply.
+    """Send a command to a node that serves, and return its reply.
 
     Raise `CommandError` if no node is reachable or the reply is an error.
     """
@@ -149,9 +152,54 @@ def execute(url: str, *args: str) -> Any:
         return call(*args)
 
 
+def open_best_node(
+    addresses: list[str], open_node: Callable[[str], T], timeout_s: float = REPLY_TIMEOUT_S
+) -> tuple[T, str]:
+    """Call `open_node` with the address of a node that serves, or else of the best one that answers. If it
+    raises an error of redis-py or `OSError`, the next node is tried, so it must change nothing.
+
+    Return its result and, if no node serves, a suffix for errors that describes each node. Raise
+    `CommandError` if no node can be opened.
+    """
+    import redis
+
+    ranked = rank_nodes(addresses, lambda address: connect(address, timeout_s))
+    causes = {each.address: explain_error(each.problem) for each in ranked}
+    for each in ranked:
+        if each.standing == Standing.FAILED:
+            break
+        try:
+            opened = open_node(each.address)
+        except (redis.RedisError, OSError) as error:
+            causes[each.address] = explain_error(error)
+            continue
+        if each.standing <= Standing.UNKNOWN:
+            return opened, ""
+        states = "".join(f"\n  {address}: {causes[address]}" for address in sorted(causes))
+        return opened, f"\nNone of these nodes is ready:{states}\n{_NO_NODE_SERVES}"
+    raise CommandError(unreachable_message(addresses, *map(": ".join, causes.items())), 1)
+
+
+def serving_address(url: str) -> str:
+    """Return the address of the node in a --url that `open_best_node` chooses. Raise as it does, and
+    `ValueError` if the URL is invalid.
+    """
+    return open_best_node(resolve_url(url), str)[0]
+
+
+def _connect_now(address: str) -> tuple[str, Any]:
+    """Connect and log in, so that a failure of either is not taken for that of a command."""
+    import redis
+
+    client = connect(address)
+    with suppress(redis.exceptions.NoPermissionError):
+        client.ping()
+    return address, client
+
+
 @contextmanager
 def one_node(url: str) -> Iterator[Callable[..., Any]]:
-    """Yield a function that sends commands to the first reachable node. Errors are those of `execute`."""
+    """Yield a function that sends commands to a node that serves. Errors are those of `execute`."""
     import redis
 
     from comity.client.errors import INDETERMINATE, reply_code
@@ -160,31 +208,22 @@ def one_node(url: str) -> Iterator[Callable[..., Any]]:
         addresses = resolve_url(url)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    errors = []
-    for address in addresses:
-        client = connect(address)
-        try:
-            client.ping()
-        except (redis.RedisError, OSError) as error:
-            errors.append(f"{address}: {explain_error(error)}")
-            continue
-        try:
-            yield client.execute_command
-            return
-        except redis.ResponseError as error:
-            code, text = reply_code(error), str(error)
-            if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", INDETERMINATE):
-                # Some versions of redis-py keep the code in the message.
-                raise CommandError(text.removeprefix(f"{code} "), 1) from None
-            raise CommandError(text, 2) from None
-        except (redis.RedisError, OSError) as error:
-            # Do not retry on another node: the command may have been executed.
-            raise CommandError(
-                f"{address}: {error}; the command may or may not have taken effect", 1
-            ) from None
-        finally:
-            client.close()
-    raise CommandError(unreachable_message(addresses, *errors), 1)
+    (address, client), outage = open_best_node(addresses, _connect_now)
+    try:
+        yield client.execute_command
+    except redis.ResponseError as error:
+        code, text = reply_code(error), str(error)
+        if code in ("CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", INDETERMINATE):
+            # Some versions of redis-py keep the code in the message.
+            raise CommandError(text.removeprefix(f"{code} ") + outage, 1) from None
+        raise CommandError(text, 2) from None
+    except (redis.RedisError, OSError) as error:
+        # Do not retry on another node: the command may have been executed.
+        raise CommandError(
+            f"{address}: {error}; the command may or may not have taken effect{outage}", 1
+        ) from None
+    finally:
+        client.close()
 
 
 def admin_port_login(address: str) -> Login:
@@ -200,7 +239,7 @@ def admin_port_login(address: str) -> Login:
     return login._replace(user=user, password=token)
 
 
-def explain_error(error: Exception) -> str:
+def explain_error(error: Exception | str) -> str:
     """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
     lowered = text.lower()
@@ -213,6 +252,8 @@ def explain_error(error: Exception) -> str:
 LOGIN_REQUIRED = "authentication required; run `comity login HOST:PORT`, or set COMITY_URL"
 _WRONG_LOGIN = "wrong user name or password; run `comity login` again, or check --url and COMITY_URL"
 _TIMED_OUT = "the connection timed out; the machine may be down, or a firewall may block it"
+_HUNG = "the node does not answer; check its machine, and restart the node if it hangs"
+_NO_NODE_SERVES = "Start or reconnect the nodes that are missing; `comity doctor` has the steps for each."
 _ADVICE = {
     "wrongpass": _WRONG_LOGIN,
     "invalid username-password": _WRONG_LOGIN,
@@ -231,16 +272,22 @@ _ADVICE = {
     "connection closed by server": "the server closed the connection; if it uses TLS, run `comity login "
     "HOST:PORT`, or use rediss:// in --url or COMITY_URL",
     "timeout connecting": _TIMED_OUT,
+    "timeout reading": _HUNG,
 }
 """Maps a lowercase fragment of an error message to advice for the operator."""
 
 
 def unreachable_message(addresses: list[str], *causes: str) -> str:
     """Return the error message for a cluster in which no node could be queried. `causes` are the nodes'
-    errors, of which that of a running node explains most.
+    errors, each after its address and a colon. That of a running node explains most, and comes first.
     """
-    if telling := [each for each in causes if each and "refused" not in each]:
-        return f"cannot query any node: {min(telling, key=lambda each: each.endswith(_TIMED_OUT))}"
+    if any(each and "refused" not in each for each in causes):
+        nodes_by_cause: dict[str, list[str]] = {}
+        for each in sorted(causes, key=lambda each: ("refused" in each, each.endswith((_TIMED_OUT, _HUNG)))):
+            address, _, cause = each.partition(": ")
+            nodes_by_cause.setdefault(cause, []).append(address)
+        lines = (f"{', '.join(nodes)}: {cause}" for cause, nodes in nodes_by_cause.items())
+        return "cannot query any node: " + "\n  ".join(lines)
     # Other addresses may be those of a production cluster, which `comity up` does not start.
     is_local = set(addresses) <= set(DEFAULT_NODES)
     start = "start a local cluster with `comity up`" if is_local else "start the cluster"
@@ -251,13 +298,12 @@ def unreachable_message(addresses: list[str], *causes: str) -> str:
 
 
 def keyspace_names(url: str) -> list[str]:
-    """Return the keyspace names for shell completion, or an empty list if the first node does not respond
-    quickly.
-    """
+    """Return the keyspace names for shell completion, or an empty list if no node responds quickly."""
     import redis
 
     try:
-        with connect(resolve_url(url, quiet=True)[0], COMPLETION_TIMEOUT_S) as client:
+        address, _ = open_best_node(resolve_url(url, quiet=True), str, COMPLETION_TIMEOUT_S)
+        with connect(address, COMPLETION_TIMEOUT_S) as client:
             return [row[0] for row in client.execute_command("KEYSPACE", "LIST")]
-    except (ValueError, redis.RedisError, OSError):
+    except (ValueError, CommandError, redis.RedisError, OSError):
         return []

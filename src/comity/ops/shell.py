@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-import redis
-
 from comity.client.adapter import get_connection, socket_of
 from comity.formats import resp
 from comity.formats.errors import ProtocolError
 from comity.ops.errors import CommandError
 from comity.ops.login import current
-from comity.ops.redis_connection import connect, database_in, explain_error, resolve_url, unreachable_message
+from comity.ops.redis_connection import connect, database_in, open_best_node, resolve_url
 from comity.ops.reply_text import Reply, read_reply
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -122,21 +120,14 @@ class Shell:
 
 
 def open_shell(url: str) -> Shell:
-    """Connect to the first reachable node of a --url, and select its database. Raise `CommandError`."""
+    """Connect to a node of a --url that serves, and select its database. Raise `CommandError`."""
     try:
         addresses, database = resolve_url(url), database_in(url)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    causes = []
-    for address in addresses:
-        try:
-            shell = Shell(address)
-        except (redis.RedisError, OSError) as error:
-            causes.append(f"{address}: {explain_error(error)}")
-            continue
-        for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
-            if reply.is_error:
-                shell.close()
-                raise CommandError(f"cannot select database {database}: {reply.text.decode()}", 1)
-        return shell
-    raise CommandError(unreachable_message(addresses, *causes), 1)
+    shell, _ = open_best_node(addresses, Shell, HANDSHAKE_TIMEOUT_S)
+    for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
+        if reply.is_error:
+            shell.close()
+            raise CommandError(f"cannot select database {database}: {reply.text.decode()}", 1)
+    return shell
