@@ -47,6 +47,9 @@ class Container:
     environment: Mapping[str, str] = field(default_factory=dict)
     mounts: Mapping[str, tuple[Path, bool]] = field(default_factory=dict)
     user: str = ""
+    has_read_only_root: bool = False
+    inside: subprocess.Popen[bytes] | None = None
+    """The running container that this command enters. Only tests/image shares its processes."""
 
 
 @dataclass

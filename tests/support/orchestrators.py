@@ -61,7 +61,8 @@ class Pod:
         self.cluster, self.engine, self.name, self.host_name = cluster, cluster.engine, name, ""
         self.sandbox = self.engine.sandbox()
         security = spec["securityContext"]
-        assert f"{security['runAsUser']}:{security['runAsGroup']}" == self.engine.image.user
+        self.user = f"{security['runAsUser']}:{security['runAsGroup']}"
+        assert self.user == self.engine.image.user
         self.volumes = {each["name"]: self._volume(each, security["fsGroup"]) for each in spec["volumes"]}
         for each in spec.get("initContainers", ()):
             self.engine.output(self.sandbox, self._container(each))
@@ -110,7 +111,11 @@ class Pod:
         expanded = [
             re.sub(r"\$\((\w+)\)", lambda found: environment.get(found[1], found[0]), each) for each in words
         ]
-        return Container(expanded, environment, mounts)
+        is_read_only = spec["securityContext"].get("readOnlyRootFilesystem", False)
+        return Container(expanded, environment, mounts, self.user, is_read_only)
+
+    def _inside(self, command: tuple[str, ...]) -> Container:
+        return replace(self._container(self.spec), command=command, inside=self.process)
 
     def publish_name(self) -> None:
         """Make the pod's name in the headless Service resolve to its address."""
@@ -123,13 +128,11 @@ class Pod:
 
     def exec(self, *command: str) -> str:
         """Run a command that must succeed, as `kubectl exec` does, and return its output."""
-        return self.engine.output(self.sandbox, replace(self._container(self.spec), command=command))
+        return self.engine.output(self.sandbox, self._inside(command))
 
     def succeeds(self, *command: str) -> bool:
         """Return whether a command succeeds in the pod."""
-        return not self.engine.run(
-            self.sandbox, replace(self._container(self.spec), command=command)
-        ).returncode
+        return not self.engine.run(self.sandbox, self._inside(command)).returncode
 
     def status(self, probe: str, path: str = "") -> int:
         """Return the HTTP status for a probe of the manifest, or for the same request to another path."""
@@ -180,7 +183,7 @@ class Compose:
             mounts[path] = (self.engine.volume(volume, (owner, owner), 0o750), flags == ["ro"])
         default = service.get("command", [] if "entrypoint" in service else image.command)
         words = [*service.get("entrypoint", image.entrypoint), *(command or default)]
-        return Container(words, service["environment"], mounts)
+        return Container(words, service["environment"], mounts, has_read_only_root=service["read_only"])
 
     def start(self, name: str, *volumes: str, command: tuple[str, ...] = ()) -> subprocess.Popen[bytes]:
         """Start a service at a new address, and publish its name."""
