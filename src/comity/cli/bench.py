@@ -7,10 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import exit_on_error, fail
+from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.cli.value_options import size_option
 from comity.ops.bench import TESTS, BenchResult, LoadGenerator
+from comity.ops.errors import CommandError
 from comity.ops.redis_connection import database_in, reject_connection_options, serving_address
 
 
@@ -26,7 +27,7 @@ def bench(
 ) -> None:
     """Generate load on a Redis port and report throughput and latency.
 
-    Works with any server that speaks the Redis protocol. Uses only the first address in --url. Writes keys
+    Works with any server that speaks the Redis protocol. Uses one of the nodes in --url. Writes keys
     named bench:N and does not delete them.
 
     Exits with code 1 if any request returned an error, and 2 if the server is unreachable.
@@ -43,9 +44,8 @@ def bench(
         reject_connection_options(url)
         if database := database_in(url):
             raise ValueError(f"the benchmark runs in database 0; remove '/{database}' from --url")
-        with exit_on_error("bench"):
-            host, _, port = serving_address(url).rpartition(":")
-    except ValueError as error:
+        host, _, port = serving_address(url).rpartition(":")
+    except (ValueError, CommandError) as error:
         fail("bench", str(error), 2)
     load = LoadGenerator(host.strip("[]"), int(port), clients, pipeline, size, keys)
     try:

@@ -53,7 +53,7 @@ def diff(
 
     from comity.ops.diff.comparison import UNKNOWN, Comparison
     from comity.ops.diff.side import Side
-    from comity.ops.transfer.servers import SourceServers, source_options
+    from comity.ops.transfer.servers import SourceServers, reachable_options
 
     counts: Counter[str] = Counter()
     listed: list[dict[str, object]] = []
@@ -71,7 +71,7 @@ def diff(
         sides, numbers = [], []
         for name, url in (("A", a), ("B", b)):
             try:
-                options = source_options(url if "://" in url else f"redis://{url}")
+                options = reachable_options(url if "://" in url else f"redis://{url}")
                 side = Side(name, SourceServers(options, master), match.encode(errors="surrogateescape"))
                 sides.append(stack.enter_context(closing(side)))
                 side.servers.discover()

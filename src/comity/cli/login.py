@@ -13,7 +13,8 @@ from comity.cli.password_input import ask_password
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, is_profile_hidden
 from comity.ops.errors import CommandError
 from comity.ops.login import Login, login_in, parse_url_option, use
-from comity.ops.node_status import NoNodeReachableError, query_addresses
+from comity.ops.node_choice import Standing, rank_nodes
+from comity.ops.node_status import STATUS_TIMEOUT_S, NoNodeReachableError, query_addresses
 from comity.ops.own_node import ca_of, own_settings
 from comity.ops.profile import delete_profile, profile_path, save_profile
 from comity.ops.redis_connection import connect, explain_error
@@ -121,12 +122,15 @@ def _responding_members(addresses: list[str]) -> list[str]:
 
 
 def _is_accepted(given: Login, addresses: list[str]) -> bool:
-    """Return whether the first node that responds accepts the login. Raises `CommandError`."""
+    """Return whether the best node that responds accepts the login. Raises `CommandError`."""
     import redis
 
     use(given)
     errors = []
-    for address in addresses:
+    for address, standing, problem in rank_nodes(addresses, lambda each: connect(each, STATUS_TIMEOUT_S)):
+        if standing == Standing.UNREACHABLE:
+            errors.append(f"{address}: {explain_error(problem)}")
+            continue
         try:
             with connect(address) as client:
                 client.ping()

@@ -18,7 +18,7 @@ from comity.cli.options import Url
 from comity.formats.errors import ProtocolError
 from comity.formats.inline import split_inline
 from comity.ops.reply_text import formatted_text, raw_text
-from comity.ops.shell import Shell, open_shell, sets_state
+from comity.ops.shell import Shell, is_rejection, open_shell, sets_state
 
 HELP = "Type a Redis command, such as SET greeting hello. COMMAND DOCS SET describes one, and QUIT exits."
 CONTEXT_SETTINGS = {
@@ -51,7 +51,7 @@ def cli(
 
     An error reply goes to standard error and, except at the prompt, gives exit code 1. Piped input continues
     after an error, unless later lines rely on the failed command, such as SELECT, AUTH or MULTI. A lost
-    connection ends the session, and no command is sent twice.
+    connection ends the session, and no command runs twice.
 
     \b
     Example:
@@ -97,6 +97,9 @@ def _run(shell: Shell, words: Sequence[bytes], is_raw: bool) -> bool:
     succeeded = True
     for reply in shell.run(words):
         typer.echo(raw_text(reply) if is_raw else formatted_text(reply), err=reply.is_error)
+        if shell.outage and is_rejection(reply):
+            typer.echo(shell.outage.lstrip(), err=True)
+            shell.outage = ""
         succeeded &= not any(each.is_error for each in (reply, *reply.items))
     return succeeded
 

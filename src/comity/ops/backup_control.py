@@ -33,6 +33,7 @@ from comity.observe.deadline import ProgressDeadline
 from comity.ops.cluster_lookup import find_cluster
 from comity.ops.errors import CommandError
 from comity.ops.login import current
+from comity.ops.node_status import STATUS_TIMEOUT_S
 from comity.ops.progress_file import run_until_deadline
 from comity.ops.redis_connection import connect, execute, one_node, resolve_url
 from comity.server.encryption import load_master_key
@@ -62,10 +63,13 @@ def backup_progress(url: str) -> Progress | None:
 
 def node_missing_backup(url: str) -> str:
     """Return the URL of a node at `url` that expects a backup that has never started, or ""."""
+    import redis
+
     for address in resolve_url(url):
-        with suppress(CommandError):  # The node is down, or runs an earlier release.
-            if execute(node := current().url(address), "COMITY.BACKUP", IS_MISSING):
-                return node
+        # The node may be down or hung, or run an earlier release.
+        with suppress(redis.RedisError, OSError), connect(address, STATUS_TIMEOUT_S) as client:
+            if client.execute_command("COMITY.BACKUP", IS_MISSING):
+                return current().url(address)
     return ""
 
 

@@ -9,6 +9,7 @@ import json
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -141,7 +142,10 @@ def keyspace_statuses(url: str, name: str = "") -> list[KeyspaceStatus]:
             for node in shard["nodes"]
             if node in nodes
         }
-        others = [found for node in sorted(missing) for found in query_keyspaces(nodes[node], name)]
+        others = []
+        for node in sorted(missing):
+            with suppress(redis.RedisError, OSError):  # Another replica may know the number of keys.
+                others += query_keyspaces(nodes[node], name)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
     except (NoNodeReachableError, redis.RedisError, OSError) as error:

@@ -30,7 +30,7 @@ class Standing(IntEnum):
 
     SERVES = 0
     UNKNOWN = 1
-    """The user may not ask."""
+    """The user may not ask, or the server is not comity."""
     SERVES_IN_PART = 2
     """The metadata group works at the node, but some keyspace does not."""
     WAITS = 3
@@ -39,8 +39,9 @@ class Standing(IntEnum):
     """The node is empty, refused, starting or stopping."""
     SILENT = 5
     """It has not answered yet."""
-    FAILED = 6
-    """The connection or the login has failed."""
+    REJECTS_LOGIN = 6
+    """So does an empty node, which has no users."""
+    UNREACHABLE = 7
 
 
 class Candidate(NamedTuple):
@@ -97,16 +98,21 @@ def rank_nodes(addresses: Sequence[str], connect: Callable[[str], Any]) -> list[
             break
         collect(left_s if has_answer else None)
     ranked = sorted(found.values(), key=lambda each: each.standing)
-    _last_choice[listed] = ranked[0].address
+    if ranked[0].standing == Standing.SERVES:
+        _last_choice[listed] = ranked[0].address
     return ranked
 
 
 def _report(address: str, client: Any, answers: queue.SimpleQueue[Candidate]) -> None:
+    import redis
+
     try:
         with closing(client):
             answer = Candidate(address, *_examine(client))
+    except redis.AuthenticationError as error:
+        answer = Candidate(address, Standing.REJECTS_LOGIN, str(error))
     except Exception as error:  # noqa: BLE001 - the caller waits for an answer, whatever the server sent
-        answer = Candidate(address, Standing.FAILED, str(error))
+        answer = Candidate(address, Standing.UNREACHABLE, str(error))
     answers.put(answer)
 
 
@@ -121,8 +127,8 @@ def _examine(client: Any) -> tuple[Standing, str]:
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             if (code := reply_code(error)) in TRANSIENT_ERRORS:
                 return Standing.WAITS, str(error).removeprefix(f"{code} ")
-            if code != "NOPERM":  # Another server than comity, which has no such states.
-                return Standing.SERVES, ""
+            if code != "NOPERM":
+                break
     return Standing.UNKNOWN, ""
 
 

@@ -166,7 +166,7 @@ def open_best_node(
     ranked = rank_nodes(addresses, lambda address: connect(address, timeout_s))
     causes = {each.address: explain_error(each.problem) for each in ranked}
     for each in ranked:
-        if each.standing == Standing.FAILED:
+        if each.standing > Standing.SILENT:
             break
         try:
             opened = open_node(each.address)

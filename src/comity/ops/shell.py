@@ -1,15 +1,17 @@
 """The connection behind `comity cli`: it sends commands as typed, and yields their replies.
 
-It never reconnects or repeats a command. A new connection would lack the login, the database, the watched
-keys and the open transaction that later commands rely on.
+It never reconnects once a command may have run. A new connection would lack the login, the watched keys and
+the open transaction that later commands rely on. Only a first command that its node has rejected goes to
+another, because a user with few rights cannot ask beforehand which node serves.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 from comity.client.adapter import get_connection, socket_of
-from comity.formats import resp
+from comity.formats import phrases, resp
 from comity.formats.errors import ProtocolError
 from comity.ops.errors import CommandError
 from comity.ops.login import current
@@ -42,6 +44,32 @@ def sets_state(words: Sequence[bytes]) -> bool:
     return _is_one_of(words, _SETTING_STATE)
 
 
+def is_rejection(reply: Reply) -> bool:
+    """Return whether a reply says that its node does not serve, and that the command had no effect."""
+    text = reply.text.decode(errors="replace") if reply.is_error else ""
+    return (
+        text.startswith(("CLUSTERDOWN ", "LOADING "))
+        and any(phrase in text for phrase in phrases.REJECTIONS)
+        and not re.search(phrases.SCRIPT_LOCATION, text)
+    )
+
+
+class Link:
+    """A socket that has logged in to a node, and the stream of its replies."""
+
+    def __init__(self, address: str) -> None:
+        self._client = connect(address, HANDSHAKE_TIMEOUT_S, library="comity-cli")
+        self.socket = socket_of(get_connection(self._client.connection_pool))
+        # A blocking command or a subscription may wait for any time, unless the URL sets a limit.
+        self.socket.settimeout(current().connection_options.get("socket_timeout"))
+        self.stream = self.socket.makefile("rb")
+
+    def close(self) -> None:
+        """Close the socket."""
+        self.stream.close()
+        self._client.close()
+
+
 class Shell:
     """One connection to a node, and the state that its prompt shows."""
 
@@ -50,12 +78,12 @@ class Shell:
         self.address = address
         self.database = 0
         self.is_in_transaction = False
+        self.outage = ""
+        """Describes each node if none served when this one was chosen."""
+        self.spare_addresses: list[str] = []
+        """Where the first command may go instead."""
         self._queued: list[Sequence[bytes]] = []
-        self._client = connect(address, HANDSHAKE_TIMEOUT_S, library="comity-cli")
-        self._socket = socket_of(get_connection(self._client.connection_pool))
-        # A blocking command or a subscription may wait for any time, unless the URL sets a limit.
-        self._socket.settimeout(current().connection_options.get("socket_timeout"))
-        self._stream = self._socket.makefile("rb")
+        self.link = Link(address)
 
     @property
     def prompt(self) -> str:
@@ -73,7 +101,6 @@ class Shell:
         if self.is_in_transaction and _is_one_of(words, _SUBSCRIBING + _UNSUBSCRIBING):
             raise ValueError("this command has a reply for each channel, so it cannot be sent after MULTI")
         try:
-            self._socket.sendall(resp.array([resp.bulk(word) for word in words]))
             yield from self._replies(words)
         except (EOFError, OSError, ProtocolError) as error:
             cause = str(error) or "the server closed the connection"
@@ -83,23 +110,36 @@ class Shell:
 
     def close(self) -> None:
         """Close the connection, which discards an open transaction."""
-        self._stream.close()
-        self._client.close()
+        self.link.close()
+
+    def _first_reply(self, words: Sequence[bytes]) -> Reply:
+        spare, self.spare_addresses = self.spare_addresses, []
+        while True:
+            self.link.socket.sendall(resp.array([resp.bulk(word) for word in words]))
+            reply = read_reply(self.link.stream)
+            if not (spare and is_rejection(reply)):
+                return reply
+            try:
+                other = _open_among(spare, self.database)
+            except CommandError:
+                return reply
+            self.close()
+            self.address, self.link, spare = other.address, other.link, other.spare_addresses
 
     def _replies(self, words: Sequence[bytes]) -> Iterator[Reply]:
-        reply = read_reply(self._stream)
+        reply = self._first_reply(words)
         # RESP3 can push a message, such as an invalidation, ahead of the reply.
         while reply.kind == ">" and not _is_one_of(words, _SUBSCRIBING + _UNSUBSCRIBING):
             yield reply
-            reply = read_reply(self._stream)
+            reply = read_reply(self.link.stream)
         self._track(words, reply)
         yield reply._replace(kind="=") if reply.kind == "$" and _is_one_of(words, _REPORTS) else reply
         if reply.is_error or reply == _QUEUED:
             return
         if _is_one_of(words, _UNSUBSCRIBING):
-            yield from (read_reply(self._stream) for _ in words[2:])
+            yield from (read_reply(self.link.stream) for _ in words[2:])
         while _is_one_of(words, (*_SUBSCRIBING, b"MONITOR")):
-            yield read_reply(self._stream)
+            yield read_reply(self.link.stream)
 
     def _track(self, words: Sequence[bytes], reply: Reply) -> None:
         name = words[0].upper()
@@ -125,9 +165,15 @@ def open_shell(url: str) -> Shell:
         addresses, database = resolve_url(url), database_in(url)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    shell, _ = open_best_node(addresses, Shell, HANDSHAKE_TIMEOUT_S)
+    return _open_among(addresses, database)
+
+
+def _open_among(addresses: list[str], database: int) -> Shell:
+    shell, outage = open_best_node(addresses, Shell, HANDSHAKE_TIMEOUT_S)
     for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
         if reply.is_error:
             shell.close()
             raise CommandError(f"cannot select database {database}: {reply.text.decode()}", 1)
+    shell.outage = outage
+    shell.spare_addresses = [] if outage else [each for each in addresses if each != shell.address]
     return shell

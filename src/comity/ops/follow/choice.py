@@ -16,7 +16,7 @@ from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
 from comity.ops.importer.comity_source import create_keyspaces
 from comity.ops.importer.indexes import IndexCopier
-from comity.ops.transfer.servers import SourceServers, reachable_options, source_options
+from comity.ops.transfer.servers import SourceServers, options_by_address, reachable_options, source_options
 from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 
@@ -64,7 +64,8 @@ def open_follower(
         return
     if servers is None:
         primary = source_options(options.primary) if options.primary else None
-        segments = from_backup(options.source, options.encryption_key, primary, target)
+        others = options_by_address(options.primary)[1:] if options.primary else []
+        segments = from_backup(options.source, options.encryption_key, primary, target, others)
     else:
         segments = from_cluster(reachable_options(options.source))
     with closing(segments):

@@ -12,7 +12,7 @@ from comity.ops.node_status import query_addresses
 from comity.ops.redis_connection import REPLY_TIMEOUT_S, resolve_url
 from comity.ops.server_identity import identity_check
 from comity.ops.transfer.destination_tls import has_node_certificate
-from comity.ops.transfer.servers import parse_address
+from comity.ops.transfer.servers import parse_address, serving_first
 from comity.ops.transfer.target import Target
 
 FOLLOWER_REPLY_TIMEOUT_S = 20.0
@@ -38,7 +38,7 @@ def open_target(
         if current().ca and not current().has_chosen_checks and (context := current().context):
             shared["ssl_check_hostname"] = not has_node_certificate(context, addresses)
             shared |= {} if shared["ssl_check_hostname"] else identity_check(current())
-    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
+    seeds = serving_first([{"host": host, "port": port, **shared} for host, port in addresses])
     return Target(
         seeds, match=match, databases=databases, dry_run=dry_run, master_name=master, waiting=waiting
     )
@@ -50,7 +50,7 @@ def open_cluster(url: str, database: int, keyspace: str = "") -> Target:
     shared = {"socket_timeout": REPLY_TIMEOUT_S, **current().for_redis, **current().connection_options}
     if shared.pop("ssl", False):
         shared["connection_class"] = redis.SSLConnection
-    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
+    seeds = serving_first([{"host": host, "port": port, **shared} for host, port in addresses])
     return Target(seeds, databases={database: database}, restoring=True, keyspace=keyspace)
 
 

@@ -20,6 +20,7 @@ from comity.client.errors import reply_code
 from comity.formats import phrases
 from comity.formats.resp import as_mapping
 from comity.observe.status import decode_status
+from comity.ops.node_choice import rank_nodes
 from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 from comity.version import ALLOW_ANY_ORDER
@@ -35,7 +36,7 @@ NO_LOGIN = {"username": None, "password": None}
 def source_options(url: str) -> dict[str, Any]:
     """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid.
 
-    Of several addresses it uses the first, because any node of a cluster leads to all of its data.
+    Of several addresses it uses the first. `reachable_options` chooses among them.
     """
     scheme, _, rest = url.strip().partition("://")
     scheme = scheme.lower().replace("valkey", "redis")
@@ -68,19 +69,26 @@ def options_by_address(url: str) -> list[dict[str, Any]]:
     return [source_options(found[1] + address + found[3]) for address in found[2].split(",") if address]
 
 
+def serving_first(candidates: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Sort the connection options of several servers by `rank_nodes`."""
+    by_address = {f"{each.get('host')}:{each.get('port')}": each for each in candidates}
+    ranked = rank_nodes(list(by_address), lambda address: _Probe(by_address[address] | PROBE_TIMEOUTS))
+    return [by_address[each.address] for each in ranked]
+
+
+class _Probe(BulkConnection):
+    """Has the part of a redis-py client that `rank_nodes` uses."""
+
+    def execute_command(self, name: str) -> Any:
+        if is_error(reply := self.call(name.encode())):
+            raise reply
+        return reply
+
+
 def reachable_options(url: str) -> dict[str, Any]:
-    """Return `source_options` for the first address in a URL that answers, or else for the first one."""
-    first, candidates = source_options(url), options_by_address(url)
-    for options in candidates if len(candidates) > 1 else ():
-        with closing(BulkConnection(options | PROBE_TIMEOUTS)) as probe:
-            try:
-                probe.call(b"PING")
-            except (redis.AuthenticationError, redis.ResponseError):
-                pass  # The server is running.
-            except (redis.ConnectionError, redis.TimeoutError):
-                continue
-        return options
-    return first
+    """Return `source_options` for an address in a URL that serves, or else for the best one."""
+    first = source_options(url)
+    return next(iter(serving_first(options_by_address(url))), first)
 
 
 def parse_address(text: str, default_host: str) -> Address:

@@ -35,6 +35,7 @@ def test_source_is_read_at_the_first_address_that_answers(monkeypatch):
     def call(connection, *_):
         if connection._connection.port in down:
             raise redis.ConnectionError
+        return redis.ResponseError("unknown command")
 
     monkeypatch.setattr(BulkConnection, "call", call)
     url = "redis://ann:a,b@127.0.0.1:3,127.0.0.1:4/2"

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,7 +21,7 @@ from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import WritesNotBlockedError
 from comity.ops.transfer.connection import BulkConnection, connection_pool, is_error
-from comity.ops.transfer.servers import parse_address
+from comity.ops.transfer.servers import parse_address, serving_first
 from comity.ops.transfer.target import Target
 
 Options = Mapping[str, Any]
@@ -97,8 +96,12 @@ def from_cluster(options: Options) -> SegmentSource:
     return SegmentSource(NodesOrigin(RespNodes(cluster.connect), [cluster.seed]), cluster.block)
 
 
-def from_backup(url: str, encryption_key: str, primary: Options | None, target: Target) -> SegmentSource:
-    """Follow the backup at a URL. Only a cutover contacts the `primary`. Raises `BackupError`."""
+def from_backup(
+    url: str, encryption_key: str, primary: Options | None, target: Target, others: Sequence[Options] = ()
+) -> SegmentSource:
+    """Follow the backup at a URL. Only a cutover contacts the `primary`, or `others` of its cluster's nodes.
+    Raises `BackupError`.
+    """
     archive = archive_at(url, encryption_key)
     archive.list_objects()  # This reports a wrong URL or key at once.
     if target.limits.is_comity:
@@ -106,14 +109,17 @@ def from_backup(url: str, encryption_key: str, primary: Options | None, target: 
     archive.target.fail_fast()  # A standby polls, and its promotion must not wait for a bucket that is gone.
     if primary is None:
         return SegmentSource(TargetOrigin(archive), _refuse_block)
-    cluster = _Cluster(primary)
+
+    def serving() -> _Cluster:
+        return _Cluster(serving_first([dict(each) for each in (primary, *others)])[0])
 
     def block() -> None:
+        cluster = serving()
         _progress_for_cutover(cluster, archive.url)
         _require_backed_up_cluster(cluster, archive)
         cluster.block()
 
-    return SegmentSource(TargetOrigin(archive, partial(_backup_clock_ms, cluster, archive.url)), block)
+    return SegmentSource(TargetOrigin(archive, lambda: _backup_clock_ms(serving(), archive.url)), block)
 
 
 def _require_other_cluster(archive: Archive, target: Target) -> None:
