@@ -18,12 +18,13 @@ RUN python3 -m venv /opt/comity \
 FROM python
 # A new Docker volume gets the owner of its mount point. Those in /setup belong to the setup service of compose.yaml.
 RUN useradd --uid 10001 --user-group --home-dir /data --shell /usr/sbin/nologin comity \
- && install --directory --owner comity --group comity --mode 750 /data /secrets \
+ && install --directory --owner comity --group comity --mode 750 /data /restored /secrets \
     /setup/authority /setup/node1 /setup/node2 /setup/node3 /setup/admin /setup/backup
 COPY --from=build /opt/comity /opt/comity
 COPY --chmod=644 deploy/healthy.py deploy/create_secrets.py /opt/comity/
 # The node listens on all IPv4 and IPv6 addresses, so it requires COMITY_SECRETS or COMITY_INSECURE=true.
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
+    COMITY_CONTAINER=true \
     COMITY_DATA=/data \
     COMITY_REDIS=[::]:6379 \
     COMITY_PEER=[::]:6479 \

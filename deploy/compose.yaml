@@ -5,16 +5,21 @@ name: comity
 
 x-container: &container
   build: {context: .., dockerfile: deploy/Dockerfile}
+  init: true  # Passes on a SIGTERM that arrives before Python has started.
   read_only: true  # Exports and test restores write to an anonymous volume at /tmp.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
+x-node-environment: &node-environment
+  COMITY_MEMBERS: 1=node1:6479/node1:6379,2=node2:6479/node2:6379,3=node3:6479/node3:6379
+  COMITY_SECRETS: /secrets
+  COMITY_ENCRYPTION_KEY: file:/secrets/encryption.key
+
 x-node: &node
   <<: *container
   environment:
-    COMITY_MEMBERS: 1=node1:6479/node1:6379,2=node2:6479/node2:6379,3=node3:6479/node3:6379
-    COMITY_SECRETS: /secrets
-    COMITY_ENCRYPTION_KEY: file:/secrets/encryption.key
+    <<: *node-environment
+    COMITY_JOIN_TOKEN: "${JOIN_TOKEN:-}"  # Only for a node's first start in a restored cluster.
   depends_on:
     setup: {condition: service_completed_successfully}
   restart: unless-stopped
@@ -98,11 +103,24 @@ services:
     environment: *backup-environment
     healthcheck: {disable: true}
     volumes: ["backup:/data:ro", "admin-secrets:/secrets:ro", "backup-secrets:/setup/backup:ro", /tmp]
+  # Restores the backup into an empty volume for node1, which becomes the first node of a new cluster.
+  restore:
+    <<: *container
+    profiles: [admin]
+    entrypoint: [comity, restore, *backup-url, --encryption-key, "file:/setup/backup/backup.key", --config, /dev/null]
+    environment:
+      <<: [*node-environment, *backup-environment]
+      COMITY_DATA: /restored
+    depends_on:
+      setup: {condition: service_completed_successfully}
+    healthcheck: {disable: true}
+    volumes: ["node1:/restored", "backup:/data:ro", "node1-secrets:/secrets:ro", "backup-secrets:/setup/backup:ro", /tmp]
 
 volumes:
-  node1:
-  node2:
-  node3:
+  # A restore gets new volumes by setting VOLUME_SUFFIX in the file .env beside this one.
+  node1: {name: "${COMPOSE_PROJECT_NAME}_node1${VOLUME_SUFFIX:-}"}
+  node2: {name: "${COMPOSE_PROJECT_NAME}_node2${VOLUME_SUFFIX:-}"}
+  node3: {name: "${COMPOSE_PROJECT_NAME}_node3${VOLUME_SUFFIX:-}"}
   backup:
   authority:
   node1-secrets:

@@ -197,7 +197,11 @@ def main() -> None:
     try:
         if options.installed is not None and not (authority.path / "ca.crt").exists():
             raise SecretsError(f"{authority.path} has no CA; pass the cluster's directory as --authority")
+        is_new = not (authority.path / "ca.crt").exists()
         authority.create_missing(options.node)
+        if is_new and options.platform == "compose":
+            # If the backup does not start, `up --wait` fails, and nobody gets as far as --installed.
+            replace_file(authority.path / EXPECT_BACKUP_FILE, b"\n")
         if options.installed is not None:
             authority.set_installed(options.installed)
         if options.platform == "compose":

@@ -12,6 +12,7 @@ ALLOWED_SKIPS = {
     "a simulation has one thread": "this concurrency test runs on the real backends only",
     "could not import 'ray'": "Ray is a large optional backend; the same tests run on loky and Dask",
     "cannot mount image files": "power cuts need loop devices and a C compiler, which a container may lack",
+    "needs PID namespaces": "a container may forbid `unshare`",
 }
 
 

@@ -98,9 +98,8 @@ spec:
               umask 077
               cd /all-secrets
               cp -f ca.crt cluster.key users.acl encryption.key /secrets
-              for name in revoked.crl expect-data expect-backup; do
-                if [ -e "$name" ]; then cp -f "$name" /secrets; fi
-              done
+              if [ -e revoked.crl ]; then cp -f revoked.crl /secrets; fi
+              ln -sf /expectations/expect-data /expectations/expect-backup /secrets
               cp -f "$POD.crt" /secrets/node.crt
               cp -f "$POD.key" /secrets/node.key
           env:
@@ -172,12 +171,19 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}  # claim name
             - {name: secrets, mountPath: /secrets, readOnly: true}
+            - {name: expectations, mountPath: /expectations, readOnly: true}
             - {name: join, mountPath: /join, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: tmp, emptyDir: {}}  # For `redis-cli --rdb`.
         - name: join  # The join token of a pod that is being added, under the pod's name.
           secret: {secretName: comity-join, optional: true, defaultMode: 288}
+        - name: expectations  # `create_secrets.py --installed` adds these files while the pods run.
+          secret:
+            secretName: comity-nodes
+            optional: true
+            defaultMode: 288
+            items: [{key: expect-data, path: expect-data}, {key: expect-backup, path: expect-backup}]
         - name: all-secrets
           secret: {secretName: comity-nodes, defaultMode: 288}  # 0440
         - name: secrets

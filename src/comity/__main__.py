@@ -1,6 +1,6 @@
 """`python -m comity` runs the `comity` command."""
 
-from comity.cli.main import main
+from comity.cli.entry import main
 
 if __name__ == "__main__":
     main()

@@ -15,6 +15,7 @@ from tests.support.containers import DEPLOY, Engine
 from tests.support.orchestrators import Compose, manifests
 from tests.support.stateful_set import PAGE, TIMEOUT_S, Deployment, wait_for, with_new_claims
 
+from comity.node.runtime.messages.backup import NEVER_STARTED
 from comity.parsing.scalars import parse_size
 
 
@@ -273,3 +274,56 @@ def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engin
     assert rebuild.returncode == 0
     assert compose.is_healthy("node3")
     assert "1003" in compose.run("admin", "member", "list")
+
+
+@pytest.mark.soak
+def test_running_pod_learns_that_a_backup_is_expected_and_the_admin_pod_reports_it(engine: Engine) -> None:
+    deployment = Deployment(engine)
+    deployment.start()
+    is_missing = "COMITY.BACKUP MISSING"
+    assert deployment.call(is_missing) == ["0"]
+    assert "all members are healthy" in deployment.admin.exec("comity", "doctor")
+    deployment.kubernetes.apply_secrets("--namespace", "shop", "--installed")
+    assert deployment.call(is_missing) == ["1"]
+    assert NEVER_STARTED in deployment.admin.exec("sh", "-c", "comity doctor || :")
+
+
+@pytest.mark.soak
+def test_compose_restores_to_new_volumes_with_the_steps_of_the_manual(engine: Engine) -> None:
+    compose, nodes = Compose(engine), ("node1", "node2", "node3")
+
+    def up(*names: str) -> None:
+        for name in names:
+            if name in compose.processes:
+                compose.processes[name].terminate()
+                compose.processes[name].wait(TIMEOUT_S)
+            compose.start(name)
+        wait_for(f"{names} are healthy", lambda: all(map(compose.is_healthy, names)))
+
+    compose.run("setup")
+    up(*nodes)
+    assert NEVER_STARTED in compose.run(
+        "admin", "-c", "COMITY_URL=$(cat /secrets/url) comity doctor || :", entrypoint="sh"
+    )
+    compose.run("admin", "cli", "SET", "order", "paid")
+    up("backup")
+    compose.run("setup", "--installed")
+    for name in ("backup", *nodes):
+        compose.processes[name].terminate()
+        assert compose.processes[name].wait(TIMEOUT_S) == 0
+
+    assert compose.start("restore").wait(TIMEOUT_S) != 0, "the volume has data"
+    compose.load(VOLUME_SUFFIX="-1")
+    assert "default: 1 key" in compose.run("restore")
+    up("node1")
+    add, promote = re.findall(r"compose run --rm admin (member .*)", PAGE)
+    for node in "23":
+        token = re.findall(r"--join-token (\S+)", compose.run("admin", *add.replace("2", node).split()))[0]
+        compose.load(VOLUME_SUFFIX="-1", JOIN_TOKEN=token)
+        compose.start(f"node{node}")
+        compose.run("admin", *promote.replace("2", node).split())
+    compose.load((DEPLOY / "compose.yaml").read_text().replace("/archive", "/second"), VOLUME_SUFFIX="-1")
+    up("node3")  # Without the token, its definition has changed.
+    up("backup")
+    assert "paid" in compose.run("admin", "cli", "GET", "order")
+    assert "all members are healthy: 1, 2, 3" in compose.run("admin", "doctor")

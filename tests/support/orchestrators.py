@@ -30,6 +30,7 @@ class Kubernetes:
         self.engine = engine
         self.objects = manifests()
         self.secrets: dict[str, dict[str, bytes]] = {}
+        self.mounted_secrets: list[tuple[Path, dict[str, Any], int]] = []
         self.authority = engine.directory / "comity-secrets"
 
     def apply_secrets(self, *options: str) -> None:
@@ -39,6 +40,24 @@ class Kubernetes:
             self.secrets[item["metadata"]["name"]] = {
                 key: base64.b64decode(data) for key, data in item["data"].items()
             }
+        for mounted in self.mounted_secrets:
+            self.fill(*mounted)
+
+    def fill(self, path: Path, source: dict[str, Any], group: int) -> None:
+        """Bring a Secret's volume up to date, as kubelet does while the pod runs."""
+        name = source["secretName"]
+        files = self.secrets.get(name, {}) if source.get("optional") else self.secrets[name]
+        if items := source.get("items"):
+            present = [each for each in items if each["key"] in files or not source.get("optional")]
+            files = {each["path"]: files[each["key"]] for each in present}
+        for gone in {each.name for each in path.iterdir()} - files.keys():
+            (path / gone).unlink()
+        for key, data in files.items():
+            draft = path / ".draft"
+            draft.write_bytes(data)
+            os.chown(draft, 0, group)
+            draft.chmod(source["defaultMode"])
+            draft.replace(path / key)
 
     def create_pod(self, kind: str, name: str, ordinal: int | None = None) -> Pod:
         """Create the pod of a Pod or a Deployment, or one pod of a StatefulSet, and start it."""
@@ -74,11 +93,8 @@ class Pod:
             return self.engine.volume(claim["claimName"], (0, group), 0o2775)
         path = self.engine.volume(f"{self.sandbox.namespace}-{volume['name']}", (0, group), 0o2775)
         if secret := volume.get("secret"):
-            name, secrets = secret["secretName"], self.cluster.secrets
-            for key, data in (secrets.get(name, {}) if secret.get("optional") else secrets[name]).items():
-                (path / key).write_bytes(data)
-                os.chown(path / key, 0, group)
-                (path / key).chmod(secret["defaultMode"])
+            self.cluster.mounted_secrets.append((path, secret, group))
+            self.cluster.fill(path, secret, group)
         elif config_map := volume.get("configMap"):
             for key, text in self.cluster.objects["ConfigMap", config_map["name"]]["data"].items():
                 (path / key).write_text(text)
@@ -165,9 +181,25 @@ class Compose:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.services = yaml.safe_load((DEPLOY / "compose.yaml").read_text().replace("$$", "$"))["services"]
+        self.load()
         self.sandboxes = {name: engine.sandbox() for name in self.services}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def load(self, text: str = "", **variables: str) -> None:
+        """Read the file, or an edited `text` of it, with these variables for the commands that follow."""
+
+        def expand(found: re.Match[str]) -> str:
+            if not found[1]:
+                return "$"
+            return variables.get(found[1], "") if found[2] else variables[found[1]]
+
+        variables["COMPOSE_PROJECT_NAME"] = "comity"
+        text = text or (DEPLOY / "compose.yaml").read_text()
+        file = yaml.safe_load(re.sub(r"\$\$|\$\{(\w+)(:-)?\}", expand, text))
+        self.services = file["services"]
+        self.volume_names = {
+            key: each["name"].removeprefix("comity_") for key, each in file["volumes"].items() if each
+        }
 
     def _container(
         self, name: str, command: tuple[str, ...] = (), volumes: tuple[str, ...] = ()
@@ -180,7 +212,10 @@ class Compose:
             volume, path, *flags = mount.split(":")
             # A new volume gets the owner of its mount point in the image.
             owner = self.engine.user_id if path in image.own_directories else 0
-            mounts[path] = (self.engine.volume(volume, (owner, owner), 0o750), flags == ["ro"])
+            mounts[path] = (
+                self.engine.volume(self.volume_names.get(volume, volume), (owner, owner), 0o750),
+                flags == ["ro"],
+            )
         default = service.get("command", [] if "entrypoint" in service else image.command)
         words = [*service.get("entrypoint", image.entrypoint), *(command or default)]
         return Container(words, service["environment"], mounts, has_read_only_root=service["read_only"])

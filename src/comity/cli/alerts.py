@@ -79,7 +79,7 @@ def alerts(
         typer.echo(json.dumps(alerts_in(reply)))
     else:
         for each in status.alerts:
-            remedy = remedy_for(each.rule, each.subject, status.remedies)
+            remedy = remedy_for(each.rule, each.subject, status.remedies, bool(status.in_container))
             subject = shown_subject(each.subject)
             typer.secho(
                 f"{_format_time(each.since_ms // 1000)}  {each.rule}, {subject}: {each.text}", fg="red"

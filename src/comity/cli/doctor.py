@@ -27,8 +27,12 @@ from comity.server.disk.datadir import identity_of, initial_redis_addresses, loc
 from comity.server.errors import StartError
 from comity.server.expectations import EXPECT_DATA_FILE, check_data, is_expected
 from comity.server.replacement import read_replacement
+from comity.system.containers import is_in_container
 
 COLOURS = {FINE: "green", WARNING: "yellow", PROBLEM: "red"}
+_IMAGE_ADDRESSES = ("COMITY_REDIS", "COMITY_PEER", "COMITY_ADMIN")
+_NODE_VARIABLES = ("COMITY_CONFIG", "COMITY_SECRETS", "COMITY_INSECURE")
+"""A node cannot listen on the image's addresses without one of these, or its flag."""
 
 
 class LocalNode(NamedTuple):
@@ -62,8 +66,9 @@ def doctor(
     try:
         is_unspecified = data is None and not DEFAULT_DATA_DIR.exists()
         config = config or (own_config() if is_unspecified and not url and _can_check_own_node() else None)
-        settings = load(config, {"data": data})
-        configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & os.environ.keys())
+        environment = dict(os.environ) if config else _environment()
+        settings = load(config, {"data": data}, environment)
+        configured = bool(config or {"COMITY_CONFIG", "COMITY_REDIS"} & environment.keys())
         if is_unspecified and not (url or configured) and has_profile():
             url = ",".join(resolve_url(""))
         here, own_url = (
@@ -72,7 +77,8 @@ def doctor(
         resolve_url(url or own_url)
     except (StartError, ValueError) as error:
         fail("doctor", str(error), 2)
-    findings = list(dict.fromkeys(_findings(settings, here, url, own_url)))
+    is_for_nodes = bool(here or data) or not is_in_container()
+    findings = list(dict.fromkeys(_findings(settings, here, url, own_url, is_for_nodes)))
     if as_json:
         typer.echo(json.dumps([each._asdict() for each in findings], indent=1))
     else:
@@ -83,6 +89,14 @@ def doctor(
             if each.remedy:
                 typer.echo(f"{'':19} -> {each.remedy}")
     raise typer.Exit(int(any(each.level == PROBLEM for each in findings)))
+
+
+def _environment() -> dict[str, str]:
+    """Return the environment, without the addresses that the image also sets where no node runs."""
+    is_inherited = is_in_container() and os.environ.keys().isdisjoint(_NODE_VARIABLES)
+    return {
+        name: text for name, text in os.environ.items() if not (is_inherited and name in _IMAGE_ADDRESSES)
+    }
 
 
 def _can_check_own_node() -> bool:
@@ -129,9 +143,11 @@ def _check_expected_node(settings: ServerConfig) -> Iterator[Finding]:
         yield Finding(WARNING, "nodes", text, "read the end of the node's log, and start it")
 
 
-def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: str) -> Iterator[Finding]:
+def _findings(
+    settings: ServerConfig, here: list[LocalNode], url: str, own_url: str, is_for_nodes: bool
+) -> Iterator[Finding]:
     """Run all checks. `here` are the local nodes, and `own_url` is their cluster's, used if `url`
-    is empty.
+    is empty. This machine's limits and disk matter only if it `is_for_nodes`.
     """
     data = Path(settings.data)
     processes = {each.configured_id: lock_holder(str(each.directory)) for each in here}
@@ -154,11 +170,14 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
                 [at for each in here if not processes[each.configured_id] for at in each.addresses]
             ),
         ),
-        ("limits", machine.check_limits(max(processes.values(), default=0), clients)),
-        ("data", _check_expected_node(settings)),
-        ("disk", machine.check_disk(data)),
-        ("leftovers", machine.check_log_sizes(data)),
     ]
+    if is_for_nodes:
+        checks += [
+            ("limits", machine.check_limits(max(processes.values(), default=0), clients)),
+            ("data", _check_expected_node(settings)),
+            ("disk", machine.check_disk(data)),
+            ("leftovers", machine.check_log_sizes(data)),
+        ]
     for each in here:
         rebuild = f"comity rebuild {each.configured_id} --data {data}"
         checks.append(("data", machine.check_wal(each.directory, rebuild)))

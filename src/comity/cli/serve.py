@@ -19,6 +19,7 @@ from comity.cli.options import (
     complete_from,
 )
 from comity.server.errors import StartError
+from comity.system.containers import hold_sigterm
 
 if TYPE_CHECKING:
     from comity.server.node import Node
@@ -248,6 +249,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool) -> 
 
 def _restart_process(variables: dict[str, str]) -> NoReturn:
     """Run this process's command line again, with the same process ID and standard streams."""
+    hold_sigterm()
     try:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | variables)  # noqa: S606
     except OSError as error:

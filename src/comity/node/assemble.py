@@ -253,7 +253,7 @@ class Components:
         self.metadata_group = MetadataGroup(
             context, router, config.users, upcalls.refresh_catalogue, self.protocols
         )
-        join_tokens = JoinTokens(self.metadata_group)
+        join_tokens = JoinTokens(self.metadata_group, config.in_container)
         self.peers = Peers(
             context,
             config,

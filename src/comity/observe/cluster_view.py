@@ -131,6 +131,8 @@ class ClusterView(msgspec.Struct, frozen=True):
     ineffective_settings: dict[str, list[str]] | None = None
     """Since 0.1.0."""
     remedies: dict[str, str] = {}
+    in_container: bool | None = None
+    """Whether the node runs in comity's image. Since 0.8.0."""
     silences: dict[str, int] = {}
     """By rule, the end of its silence in Unix seconds, or 0 if it has none."""
     decisions: list[Decision] = []

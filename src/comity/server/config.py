@@ -55,9 +55,9 @@ ANY_PORT = -1
 """The value of `replica_port` that lets the system choose a free port. Clients learn it from a sentinel."""
 ENV_PREFIX = "COMITY_"
 CLI_ONLY_VARIABLES = frozenset(
-    {"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY", "COMITY_PROFILE"}
+    {"COMITY_CONFIG", "COMITY_URL", "COMITY_CA", "COMITY_AUTHORITY", "COMITY_PROFILE", "COMITY_CONTAINER"}
 )
-"""Environment variables that configure the command line rather than a node."""
+"""Environment variables that are not settings of a node."""
 ALIASES = {"join_token": "invitation", "cluster_key_file": "key_file"}
 """The documented name of a setting -> its field in `ServerConfig`. Both names are accepted."""
 SERVER_RAFT_DEFAULTS: dict[str, Any] = {"eager_commit": False}

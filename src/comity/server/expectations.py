@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 
+from comity.node.runtime import container_advice
 from comity.server.config import ServerConfig
 from comity.server.disk.datadir import is_unused, read_bootstrap
 from comity.server.errors import DataDirectoryError
 from comity.server.replacement import read_replacement
+from comity.system.containers import is_in_container
 
 EXPECT_DATA_FILE = "expect-data"
 """The node belongs to a cluster that has run, and must not form a new one."""
@@ -36,12 +38,19 @@ def check_data(settings: ServerConfig) -> None:
     if is_joining or not is_unused(settings.data) or read_replacement(settings.data) is not None:
         return
     node = settings.node
+    rebuild = f"run `comity deploy rebuild {node}` or `comity rebuild {node}`"
+    restore = "run `comity deploy restore`, or see `comity manual operating/disaster-recovery`"
+    forget = f"delete {os.path.join(settings.secrets, EXPECT_DATA_FILE)} on every node"
+    if is_in_container():
+        rebuild, restore = (
+            f"rebuild this one as in {container_advice.MANUAL}",
+            "restore the backup as described there",
+        )
+        forget = "run create_secrets.py, or Compose's setup, with --no-installed"
     raise DataDirectoryError(
         f"node {node} belongs to the cluster {settings.cluster!r}, but {settings.data} has no data, so the "
         "node does not start",
-        "if a volume is missing, mount it; if most nodes still have their data, run `comity deploy rebuild "
-        f"{node}` or `comity rebuild {node}`; otherwise run `comity deploy restore`, or see `comity manual "
-        "operating/disaster-recovery`; to join a restored cluster, pass the --join-token from `comity member "
-        "add`; to start a new, empty cluster instead, delete "
-        f"{os.path.join(settings.secrets, EXPECT_DATA_FILE)} on every node",
+        f"if a volume is missing, mount it; if most nodes still have their data, {rebuild}; otherwise "
+        f"{restore}; to join a restored cluster, pass the --join-token from `comity member add`; to start a "
+        f"new, empty cluster instead, {forget}",
     )

@@ -4,5 +4,5 @@
 use, `files` replaces files, `dialing` opens outgoing connections, and `signals` lets a process clean up when
 it is terminated. `elapsed` is the clock that counts during suspend. This file imports nothing, because the
 client needs that clock on systems that lack the modules which `calls` imports. `forks` has the rules for a
-forked child.
+forked child, and `containers` those for a process in a container.
 """

@@ -11,7 +11,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import typer
+from tests.support.containers import Image
 
+from comity.cli import doctor
 from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.doctor import machine
 from comity.ops.node_status import query_addresses
@@ -85,3 +88,18 @@ def test_members_are_taken_from_a_ready_node(asked: tuple[int, ...], members: li
         return SimpleNamespace(execute_command=lambda _: json.dumps(status), close=lambda: None)
 
     assert [each.node for each in query_addresses(list(map(str, asked)), open_client)] == members
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+def test_doctor_in_the_image_checks_a_node_only_if_one_is_configured(tmp_path, monkeypatch, capsys, has_node):
+    variables = Image().environment | {"COMITY_DATA": str(tmp_path), "PATH": ""}
+    for name, text in (variables | ({"COMITY_INSECURE": "true"} if has_node else {})).items():
+        monkeypatch.setenv(name, text)
+    asked = []
+    monkeypatch.setattr(doctor, "query_members", lambda url: asked.append(url) or [])
+    monkeypatch.setattr(machine, "bind_error", lambda *_: None)
+    with pytest.raises(typer.Exit) as raised:
+        doctor.doctor(url="far:1", as_json=True)
+    assert (raised.value.exit_code, asked) == (0, ["far:1"])
+    subjects = {each["subject"] for each in json.loads(capsys.readouterr().out)}
+    assert subjects == ({"ports", "limits", "disk"} if has_node else set())

@@ -96,3 +96,10 @@ def test_doctor_on_a_host_fails_for_lost_data_but_not_for_lack_of_a_login(
         doctor.doctor(url=url, config="node.toml", as_json=True)
     found = [each["subject"] for each in json.loads(capsys.readouterr().out) if each["level"] == "problem"]
     assert (found, raised.value.exit_code) == (problems, len(problems))
+
+
+def test_node_in_a_container_advises_only_steps_that_work_there(monkeypatch):
+    monkeypatch.setenv("COMITY_CONTAINER", "true")
+    with pytest.raises(DataDirectoryError, match=r"operating/kubernetes.*--no-installed") as raised:
+        check()
+    assert "comity deploy" not in str(raised.value)

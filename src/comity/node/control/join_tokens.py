@@ -44,6 +44,7 @@ class JoinTokens:
     """Checks the join tokens of connecting peers."""
 
     metadata: MetadataGroup
+    in_container: bool = False
 
     def rejection_reason(self, node: int, directory: str, token: str) -> str:
         """Return why a connecting node is rejected, or "" to accept it. If this node leads the metadata
@@ -54,9 +55,10 @@ class JoinTokens:
         """
         stored = self.metadata.catalogue.join_tokens.get(node)
         if node in self.metadata.gateways and self._needs_new_token(node, directory):
+            task = "" if self.in_container else "repeat `comity deploy add --gateway`, or "
             return (
-                f"gateway {node} has a new data directory, and needs a new join token: repeat `comity deploy "
-                "add --gateway`, or run `comity member add --new-token` and start it with --join-token"
+                f"gateway {node} has a new data directory, and needs a new join token: {task}"
+                "run `comity member add --new-token` and start it with --join-token"
             )
         if stored is None:
             return ""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from comity.node.runtime import container_advice
 from comity.node.runtime.messages.core import GroupSample, NodeSample
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, Absence
@@ -869,10 +870,15 @@ REMEDIES = {rule.name: re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", rule.remedy) for 
 """The remedy for each rule, as plain text without Markdown links."""
 
 
-def remedy_for(rule: str, subject: str, others: Mapping[str, str]) -> str:
+def remedies(in_container: bool) -> dict[str, str]:
+    """Return the remedy for each rule, for nodes in containers or on hosts."""
+    return REMEDIES | container_advice.REMEDIES if in_container else REMEDIES
+
+
+def remedy_for(rule: str, subject: str, others: Mapping[str, str], in_container: bool = False) -> str:
     """Return the next step for a finding. `others` has the remedies of a node that may know more rules."""
     kind, _, name = subject.partition(" ")
-    remedy = REMEDIES.get(rule) or others.get(rule, "")
+    remedy = remedies(in_container).get(rule) or others.get(rule, "")
     return re.sub(r"\bNODE\b", name, remedy) if kind == "node" and name.isdecimal() else remedy
 
 

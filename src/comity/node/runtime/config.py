@@ -162,6 +162,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     # `comity-outage wait`.
     outage_limit_ns: int = 60 * SECOND_NS
     version: str = ""
+    # Whether the node runs in comity's image, which changes only its advice.
+    in_container: bool = False
     # The unique ID of this node's data directory; empty if it has none.
     directory: str = ""
     # The host:port of the admin port, which the node only advertises; empty if it has none.

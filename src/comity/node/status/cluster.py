@@ -23,7 +23,7 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.local import Replica
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.alert_rules import REMEDIES, USERS_OUTDATED_ALERT, VERDICT_MAX_AGE_S, parse_silences
+from comity.node.runtime.alert_rules import USERS_OUTDATED_ALERT, VERDICT_MAX_AGE_S, parse_silences, remedies
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_log import EVENT_BUFFER_SIZE, is_routine
 from comity.node.runtime.messages import core as messages
@@ -352,7 +352,8 @@ class ClusterStatus:
                 for name, alert in (unrecorded | self.recorded_alerts()).items()
             ],
             ineffective_settings=self.ineffective_settings(),
-            remedies=REMEDIES,
+            remedies=remedies(self.peers.config.in_container),
+            in_container=self.peers.config.in_container,
             silences=silences,
             decisions=[Decision(at_ms, reason) for at_ms, reason in catalogue.decisions],
             events=[_event_json(event) for event in list(self._events)[-new:]] if new else [],

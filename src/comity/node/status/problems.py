@@ -14,6 +14,7 @@ from typing import NamedTuple
 from comity.formats.handshake import find_key_conflicts
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
+from comity.node.runtime import container_advice
 from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
 from comity.node.status import quorum, two_clusters
 from comity.node.status.survey import NO_ADDRESS, Survey, name_nodes
@@ -111,9 +112,14 @@ def has_lost_majority(survey: Survey) -> bool:
 def _quorum(survey: Survey) -> Iterator[Problem]:
     if has_lost_majority(survey):
         text = f"the majority is lost: {name_nodes(survey.voters & survey.without_data)} lost their data"
+        how = (
+            f"as in {container_advice.MANUAL}"
+            if survey.newest_view.in_container
+            else "with `comity deploy restore`"
+        )
         remedy = (
             "If their volumes are only not mounted, mount them and restart the nodes. Otherwise restore the "
-            f"backup with `comity deploy restore`, or run `comity recover`; first read {quorum.RUNBOOK}."
+            f"backup {how}, or run `comity recover`; first read {quorum.RUNBOOK}."
         )
         yield _problem(PROBLEM, "majority-lost", "quorum", "cluster", text, remedy)
     elif survey.quorum_loss:
@@ -168,9 +174,9 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         is_silenced = name in view.silences and topic not in _UNSILENCEABLE_TOPICS
         is_pending = rule is not None and rule.warns_first and f"{name} {subject}" not in active
         level = WARNING if is_warning or is_silenced or is_pending else PROBLEM
-        remedy = remedy_for(name, subject, view.remedies)
+        remedy = remedy_for(name, subject, view.remedies, bool(view.in_container))
         if name in _SERVER_ABSENCES and subject in learners:
-            remedy = _remedy_for_learner(learners[subject])
+            remedy = container_advice.LEARNER if view.in_container else _remedy_for_learner(learners[subject])
         shown = shown_subject(with_database_number(subject, numbers))
         yield _problem(level, name, topic, shown, f"{text} (silenced)" if is_silenced else text, remedy)
 

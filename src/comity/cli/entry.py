@@ -1,0 +1,13 @@
+"""Where the `comity` program begins: with what cannot wait for the slow imports of `main`."""
+
+from __future__ import annotations
+
+from comity.system.containers import obey_sigterm
+
+
+def main() -> None:
+    """Run the command line of this process."""
+    obey_sigterm()
+    from comity.cli.main import main as run
+
+    run()
