@@ -196,7 +196,10 @@ class Machine:
 
         file = self.local_settings(self.read(NODE_SERVICE.settings))
         variables = self.environment(JOIN_FILE) | {"COMITY_RESERVE_BYTES": "0"}
-        with patch("comity.server.node.serve", serve):
+        with (
+            patch("comity.server.node.serve", serve),
+            patch("comity.server.node.machine_id", lambda: self.address),
+        ):
             return comity("serve", "--config", file, *self.options, variables=variables)
 
     def _start_backup(self):
@@ -205,7 +208,10 @@ class Machine:
 
         found = self.environment(f"{BACKUP_SERVICE.secrets}/backup.env", BACKUP_OPTIONS_FILE)
         words = found["BACKUP_URL"], found["BACKUP_KEY_OPTION"], "--spool", self.path(BACKUP_SERVICE.data)
-        with patch("comity.cli.backup._serve", serve):
+        with (
+            patch("comity.cli.backup._serve", serve),
+            patch("comity.ops.backup_control.machine_id", lambda: self.address),
+        ):
             return comity("backup", "run", *words, variables=found)
 
     def systemctl(self, action, service):

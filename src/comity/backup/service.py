@@ -65,7 +65,7 @@ class Service:
     """The main loop of a backup. `verify` restores the newest recovery point and returns an error or "".
 
     `earlier` is the last status of the process that this one replaces. `key_problem` returns why a restore
-    could not load the backup's key, or "".
+    could not load the backup's key, or "". `disk_machine` is that of `Progress`.
     """
 
     def __init__(
@@ -79,7 +79,9 @@ class Service:
         report: Callable[[str], None],
         earlier: Progress | None = None,
         key_problem: Callable[[], str] = str,
+        disk_machine: str = "",
     ) -> None:
+        self._disk_machine = disk_machine
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
         self._seeds, self._session, self._runtime = seeds, run, spool.archive.runtime
         self._begin_run(run)
@@ -162,6 +164,7 @@ class Service:
             copied_bytes=self._snapshots.copied_bytes + taker.catch_up_bytes,
             cleanup_error=self._cleanup_error[:MAX_TEXT_LENGTH],
             login_error=self.nodes.login_error[:MAX_TEXT_LENGTH],
+            disk_machine=self._disk_machine,
         )
 
     def _newest_ms(self) -> int:

@@ -189,6 +189,7 @@ def _findings(
         checks += [
             ("nodes", cluster.check_verdict(reports)),
             ("alerts", cluster.check_alerts(reports)),
+            ("backup", cluster.check_backup_place(reports)),
             ("layout", layout.check_layout(reports)),
             ("scrub", cluster.check_scrub(seen)),
             ("ports", cluster.check_this_machine(seen, reports)),

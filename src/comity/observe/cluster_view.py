@@ -131,6 +131,8 @@ class ClusterView(msgspec.Struct, frozen=True):
     ineffective_settings: dict[str, list[str]] | None = None
     """Since 0.1.0."""
     remedies: dict[str, str] = {}
+    machine_id: str | None = None
+    """A name for the node's machine, as in a backup's `disk_machine`. Since 0.8.0."""
     in_container: bool | None = None
     """Whether the node runs in comity's image. Since 0.8.0."""
     silences: dict[str, int] = {}

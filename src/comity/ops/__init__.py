@@ -19,7 +19,7 @@ The other modules, by subject:
     Talking to it        node_choice, redis_connection, admin_http, outcomes, reply_text
     Its state            node_status, keyspace_status, copy_progress, settled
     Changing it          member_checks, gateway, charter, keyspace_creation
-    Backups              backup_control, backup_common
+    Backups              backup_control, backup_common, backup_place
     Diagnosis            scrub, support_bundle, audit_logs
     Clients              shell, bench, connecting
     Child processes      processes, progress_file

@@ -22,6 +22,7 @@ from comity.backup.errors import BackupError, NoBackupError, format_time
 from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S, Plan, Service
 from comity.backup.spool import Spool
+from comity.backup.targets import local_path_of
 from comity.node.runtime.messages.backup import (
     CHECK_TARGET,
     CLUSTER_ID_SETTING,
@@ -38,7 +39,7 @@ from comity.ops.progress_file import run_until_deadline
 from comity.ops.redis_connection import connect, execute, one_node, resolve_url
 from comity.server.encryption import load_master_key
 from comity.server.errors import SettingsError
-from comity.system.calls import is_running
+from comity.system.calls import is_on_network_storage, is_running, machine_id
 from comity.system.files import state_directory
 
 RECOVERY_POINT_TIMEOUT_S = 20.0
@@ -174,7 +175,9 @@ def create_service(
     session = f"{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}_{secrets.token_hex(4)}"
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, session)
     nodes = RespNodes(open_connection)
-    return Service(nodes, resolve_url(url), session, spool, plan, verify, log, earlier, key_problem)
+    directory = local_path_of(spool.archive.url)
+    machine = machine_id() if directory and not is_on_network_storage(str(directory)) else ""
+    return Service(nodes, resolve_url(url), session, spool, plan, verify, log, earlier, key_problem, machine)
 
 
 def watch_key_file(source: str) -> Callable[[], str]:

@@ -112,6 +112,19 @@ def mount_types() -> dict[str, str]:
     return {columns[1]: columns[2] for columns in map(str.split, _read_proc("self/mounts").splitlines())}
 
 
+def machine_id() -> str:
+    """Return a name for this machine that lasts until it reboots, and that its containers share."""
+    return _read_proc("sys/kernel/random/boot_id").strip() or socket.gethostname()
+
+
+def is_on_network_storage(path: str) -> bool:
+    """Return whether a path is on a network file system. A block device counts as local."""
+    kinds, path = mount_types(), os.path.realpath(path)
+    while path not in kinds and path != os.path.dirname(path):
+        path = os.path.dirname(path)
+    return kinds.get(path, "").startswith(("nfs", "cifs", "smb", "ceph", "lustre", "fuse."))
+
+
 def holds_lock_file(process: int, fd: int) -> bool:
     """Return whether a process holds the `flock` lock file that the caller has opened as `fd`.
 

@@ -164,6 +164,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
     # Whether the node runs in comity's image, which changes only its advice.
     in_container: bool = False
+    # Tells tools whether the backup is on the same machine.
+    machine_id: str = ""
     # The unique ID of this node's data directory; empty if it has none.
     directory: str = ""
     # The host:port of the admin port, which the node only advertises; empty if it has none.

@@ -353,6 +353,7 @@ class ClusterStatus:
             ],
             ineffective_settings=self.ineffective_settings(),
             remedies=remedies(self.peers.config.in_container),
+            machine_id=self.peers.config.machine_id,
             in_container=self.peers.config.in_container,
             silences=silences,
             decisions=[Decision(at_ms, reason) for at_ms, reason in catalogue.decisions],

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.catalogue import DEFAULT
+from comity.ops.backup_place import find_weakness
 from comity.ops.deploy import adoption, backup_environment, node_folders, own_settings, roles
 from comity.ops.deploy.cluster import Cluster
 from comity.ops.deploy.description import (
@@ -46,7 +47,7 @@ from comity.ops.hosts.nodes import (
     nodes_per_host,
 )
 from comity.ops.login import Login
-from comity.ops.node_status import NodeStatus, leader_among
+from comity.ops.node_status import NodeStatus, leader_among, query_reports
 from comity.ops.rebuild.cluster_state import ClusterState
 from comity.parsing.addresses import host_in, join_address
 from comity.server import certificates
@@ -554,6 +555,8 @@ class Deployment:
         described = self.description.with_backup(Backup(adoption.public_url(target), host.destination))
         self.description = described.changed(is_restoring=False)
         self.save()
+        if start and (weakness := find_weakness(query_reports(self.cluster.statuses()))):
+            self.report(f"  warning: {weakness.text}; {weakness.remedy}")
 
     def _write_backup_folder(self, target: str, superseded: str = "") -> None:
         backup.write_backup_folder(self.pki, target, {at.id: at.address for at in self.nodes()}, superseded)

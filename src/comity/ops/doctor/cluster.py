@@ -11,6 +11,7 @@ from comity.node.status.verdict import judge
 from comity.observe.messages import shown_subject
 from comity.observe.status import decode_status
 from comity.ops import admin_http
+from comity.ops.backup_place import find_weakness
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus
@@ -68,6 +69,12 @@ def check_alerts(reports: Sequence[Report]) -> Iterator[Finding]:
             text = f"{alert.rule}, {subject}: still active, though its cause is no longer seen"
             remedy = "an alert resolves 30 s after its cause has ended; then run `comity doctor` again"
             yield Finding(WARNING if is_harmless else PROBLEM, "alerts", text, remedy)
+
+
+def check_backup_place(reports: Sequence[Report]) -> Iterator[Finding]:
+    """Warn of a backup that would be lost together with a node."""
+    if weakness := find_weakness(reports):
+        yield Finding(WARNING, "backup", *weakness)
 
 
 def check_scrub(seen: Sequence[NodeStatus]) -> Iterator[Finding]:

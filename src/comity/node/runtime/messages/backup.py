@@ -85,6 +85,8 @@ class Progress(msgspec.Struct, frozen=True):
     """Why expired or compacted objects stay in the target. Releases before 0.6 omit and ignore it."""
     login_error: Text = msgspec.field(name="login_error", default="")
     """Why the nodes reject new connections of the process. Releases before 0.6 omit and ignore it."""
+    disk_machine: Text = msgspec.field(name="disk_machine", default="")
+    """The machine whose own disk has the target, if any. Releases before 0.8 omit and ignore it."""
 
     @property
     def pid(self) -> int | None:
