@@ -121,7 +121,7 @@ def _examine(client: Any) -> tuple[Standing, str]:
 
     from comity.client.errors import TRANSIENT_ERRORS, reply_code
 
-    for question in (_by_status, _by_routes):
+    for question in (_by_status, _by_routes, _by_backup):
         try:
             return question(client)
         except (redis.ResponseError, redis.BusyLoadingError) as error:
@@ -144,3 +144,9 @@ def _by_routes(client: Any) -> tuple[Standing, str]:
     if 2 * (reached := sum(voter[-1] for voter in voters)) > len(voters):
         return Standing.SERVES, ""
     return Standing.WAITS, f"the node reaches {reached} of {len(voters)} voters"
+
+
+def _by_backup(client: Any) -> tuple[Standing, str]:
+    """Ask with the rights of the backup's user, whose commands such a node rejects too."""
+    client.execute_command("COMITY.BACKUP")
+    return Standing.SERVES, ""

@@ -63,6 +63,8 @@ class Nodes:
             raise redis.ResponseError(REJECTION)
         if name == "COMITY.ROUTES":
             return [[[node, 1] for node in (1, 2, 3)], [], []]
+        if name == "COMITY.BACKUP":
+            return "null"
         self.writes.append(address)
         if self.write_error:
             raise self.write_error
@@ -207,8 +209,13 @@ def test_command_that_may_have_run_is_not_repeated(nodes, error):
         assert len(nodes.writes) == 2
 
 
-def test_shell_of_a_user_who_cannot_ask_moves_only_its_first_command(nodes):
+def test_user_of_the_backup_gets_a_node_that_serves(nodes):
     nodes.forbidden = {"COMITY.STATUS", "COMITY.ROUTES"}
+    assert execute(url("old-copy", "cut-off", "serving"), "INFO") == "serving"
+
+
+def test_shell_of_a_user_who_cannot_ask_moves_only_its_first_command(nodes):
+    nodes.forbidden = {"COMITY.STATUS", "COMITY.ROUTES", "COMITY.BACKUP"}
     addresses = url("old-copy", "cut-off", "serving")
     assert typed(shell.open_shell(addresses), "SET") == ["OK"]
     opened = shell.open_shell(addresses)
