@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -116,6 +117,26 @@ def test_removed_backup_leaves_no_variables_for_the_next_cluster(tmp_path):
     services.remove_service(HOST, BACKUP_SERVICE, print)
     (kept,) = (tmp_path / "etc").iterdir()
     assert kept.name.startswith("comity-backup.env.removed-")
+
+
+@pytest.mark.parametrize("shims", ["/home/me/.pyenv/shims", "/opt/pyenv/shims"])
+@pytest.mark.parametrize("has_another", [True, False])
+def test_python_is_found_behind_one_that_the_services_cannot_see(tmp_path, shims, has_another):
+    write(tmp_path / f"{shims[1:]}/python3", f"#!/bin/sh\necho {tmp_path}/home/me/python3", 0o755)
+    write(tmp_path / "home/me/python3", "")
+    write(usual := tmp_path / "usr/bin/python3", f'#!/bin/sh\necho "$0"\n{has_another}'.lower(), 0o755)
+    (usual.parent / "readlink").symlink_to(shutil.which("readlink"))
+    script = Path(programs.__file__).with_name("remote").joinpath("programs.sh").read_text()
+    script = script.replace("/home/* | /root/* | /tmp/*", f"{tmp_path}/home/*")
+    script += f"\npython_of() {{ :; }}; present_program() {{ :; }}; PATH={tmp_path}{shims}:{usual.parent}"
+    done = subprocess.run(
+        ["sh", "-ec", f'{script}\nfind_python >&2; echo "$python"'],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout.strip() == (str(usual) if has_another else "")
+    assert ("install Python" in done.stderr) != has_another
 
 
 def write_wheel(folder: Path, name: str, version: int, metadata: str = "", constraints: str = "") -> None:

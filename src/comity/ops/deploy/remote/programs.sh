@@ -48,12 +48,19 @@ survey() {
     echo "free=$(df -Pk "$([ -d $releases ] && echo $releases || echo /opt)" | awk 'NR == 2 { print $4 }')"
 }
 
-# The units hide /home and /root from the services.
+# The units hide /home and /root from the services. A Python there, such as a shim of pyenv, may come first on
+# the PATH, so each of its folders is tried.
+is_visible() { case $1 in /home/* | /root/* | /tmp/*) return 1 ;; esac; }
 find_python() {
+    suitable='import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
     for name in $(python_of "$(present_program)") python3 python3.14 python3.13 python3.12 python3.11; do
-        python=$(readlink -f "$(command -v "$name")") || continue
-        case $python in /home/* | /root/* | /tmp/*) continue ;; esac
-        if "$python" -I -S -c 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null; then return; fi
+        folders=$PATH:
+        while [ -n "$folders" ]; do
+            case $name in /*) python=$name folders= ;; *) python=${folders%%:*}/$name folders=${folders#*:} ;; esac
+            python=$(readlink -f "$python") && is_visible "$python" && "$python" -I -S -c "$suitable" 2>/dev/null || continue
+            # A shim elsewhere may still run a hidden Python.
+            if is_visible "$(readlink -f "$("$python" -I -S -c 'import sys; print(sys.executable)')")"; then return; fi
+        done
     done
     fail "install Python 3.11 to 3.14 outside /home and /root, with its venv module (on Debian, python3-venv)"
 }
