@@ -11,6 +11,7 @@ import zipfile
 from subprocess import CompletedProcess
 
 from tests.deployments import truth as checks
+from tests.deployments.bad_hosts import HUNG, OFF, REINSTALLED, STATES, BadHost
 from tests.deployments.load import Load
 from tests.deployments.machines import BACKUP, NODE, certificate_in, comity
 from tests.deployments.site import Killed, Site
@@ -548,6 +549,21 @@ class Life:
         assert load.acknowledged <= set(call(self.truth.hosts, "KEYS", "key-*")), "wrong data: start"
         self.site.switched_off.remove(absent)
         self._start_after(load)
+
+    @step
+    def stop_and_start_beside_a_bad_host(self):
+        state, hosts = self.random.choice(STATES), self.truth.hosts
+        if state in (OFF, REINSTALLED):  # These would take the backup along.
+            hosts = [at for at in hosts if not self.machines[at].is_active(BACKUP)]
+        bad = BadHost(self, self.random.choice(hosts), state)
+        for task, exit_code in (("stop", 0), ("start", int(state != HUNG))):
+            done = self.deploy(self.secrets, task)
+            assert done.returncode == exit_code, f"failed task: {task}: {done.stderr}"
+            if task == "stop" or exit_code:
+                bad.check_advice(done)
+        checks.check_backup(self.truth, self.machines)
+        bad.follow_advice()
+        self._start_after(Load(self.network, self.numbers))
 
     @step
     def stop_and_start_as_a_standby(self):

@@ -25,6 +25,8 @@ from comity.server.node import Node
 
 SECOND_NS = 1_000_000_000
 RECONNECT_NS = SECOND_NS // 4
+LARGE_FRAME_BYTES = 20_000
+HANDSHAKE_TIMEOUT_S = 2
 
 
 def replace_function(monkeypatch, path, function):
@@ -55,6 +57,8 @@ class NodeProcess:
         self.links, self.wanted_links, self.clients = {}, {}, {}
         self.node = Node(settings, self._on_event)
         self.is_restart_due = False
+        self.is_hung = False
+        """Whether the process stands still, as after SIGSTOP. Its links stay open."""
         self.node._restart = lambda: setattr(self, "is_restart_due", True)
         asyncio.run(self._open())
         network.nodes[settings.peer.rpartition(":")[0]] = self
@@ -83,6 +87,10 @@ class NodeProcess:
     def is_alive(self):
         return self in self.network.nodes.values()
 
+    @property
+    def address(self):
+        return self.settings.peer.rpartition(":")[0]
+
     def enter(self, handler, *arguments):
         """Pass an event to the node, and queue its turn."""
         self.host.set_time(self.network.now_ns, time.time_ns() // 1_000_000)
@@ -97,7 +105,7 @@ class NodeProcess:
         host = self.host
         turn = host.turn()
         for peer, envelopes in turn.frames:
-            if other := self.links.get(peer):
+            if (other := self.links.get(peer)) and other.receives(envelopes):
                 other.enter(other.host.fast_path.on_frame, self.id, envelopes)
         for number, data in turn.replies:
             if number in self.clients:
@@ -121,9 +129,16 @@ class NodeProcess:
         if host.fatal is not None:
             self.kill()
 
+    def receives(self, envelopes):
+        is_late = self.address in self.network.slow and len(repr(envelopes)) > LARGE_FRAME_BYTES
+        return not (self.is_hung or is_late)
+
+    def is_cut_off_from(self, other):
+        return not self.network.cut_off.isdisjoint((self.address, other.address))
+
     def dial(self, peer, address):
         other, config = self.network.node_at(address), self.host.config
-        if other is None or other.id != peer:
+        if other is None or other.id != peer or self.is_hung or other.is_hung or self.is_cut_off_from(other):
             return
         keys = self.cluster_key, other.cluster_key
         is_keyed = all(each.text for each in keys) or any(each.is_from_settings for each in keys)
@@ -140,7 +155,8 @@ class NodeProcess:
             self.enter(self.host.peers.link_up, peer, other.host.config.formats)
 
     def stop(self):
-        self.enter(self.host.stop, 0)
+        if not self.is_hung:
+            self.enter(self.host.stop, 0)
         self.network.run_nodes(5, lambda: not self.is_alive or self.host.stopped)
         self.kill()
 
@@ -163,6 +179,10 @@ class Network:
         self.connection_numbers = itertools.count(1)
         self.hidden = set()
         """The hosts to which no client can open a connection."""
+        self.cut_off = set()
+        """The hosts whose nodes have no links to their peers."""
+        self.slow = set()
+        """The hosts whose nodes get their peers' heartbeats, but never a large frame."""
         self.each_second = list
         """Runs the other processes. It may wait."""
         self._next_second_ns = self._next_dial_ns = 0
@@ -175,6 +195,7 @@ class Network:
             for peer, other in list(node.links.items()):
                 if (
                     not other.is_alive
+                    or node.is_cut_off_from(other)
                     or peer not in node.wanted_links
                     or node.id in other.host.peers.rejected
                 ):
@@ -185,7 +206,7 @@ class Network:
 
     def propagate(self):
         while self.due:
-            if (node := self.due.popleft()).is_alive:
+            if (node := self.due.popleft()).is_alive and not node.is_hung:
                 node.turn()
 
     def run_nodes(self, seconds, until=bool):
@@ -193,13 +214,14 @@ class Network:
         end_ns = self.now_ns + max(1, int(seconds * SECOND_NS))
         self.propagate()
         while self.now_ns < end_ns and not until():
-            due_ns = min(end_ns, self._next_dial_ns, *(each.host.deadline_ns for each in self.nodes.values()))
+            timers_ns = (each.host.deadline_ns for each in self.nodes.values() if not each.is_hung)
+            due_ns = min(end_ns, self._next_dial_ns, *timers_ns)
             self.now_ns = max(due_ns, self.now_ns + 1_000_000)
             if self.now_ns >= self._next_dial_ns:
                 self._next_dial_ns = self.now_ns + RECONNECT_NS
                 self.connect_peers()
             for node in self.nodes.values():
-                if node.host.deadline_ns <= self.now_ns:
+                if node.host.deadline_ns <= self.now_ns and not node.is_hung:
                     node.enter(node.host.on_timer)
             self.propagate()
         return bool(until())
@@ -228,7 +250,8 @@ class Network:
         }
         for name, value in replacements.items():
             replace_function(monkeypatch, name, value)
-        monkeypatch.setattr("comity.backup.node_client.threading", SimpleNamespace(Thread=_inline_thread))
+        for module in ("comity.backup.node_client", "comity.ops.node_choice"):
+            monkeypatch.setattr(f"{module}.threading", SimpleNamespace(Thread=_inline_thread))
         construct = redis.Redis.__init__
 
         def construct_client(client, **options):
@@ -254,6 +277,8 @@ class Network:
         assert path in ("/status", "/members")
         if (node := self.node_at(address)) is None:
             raise ConnectionRefusedError
+        if node.is_hung:
+            raise TimeoutError
         status, answer = (
             self._change_members(node, json.loads(body)) if body else (200, node.enter(node.host.status))
         )
@@ -268,7 +293,7 @@ class Network:
 
     async def _key_id_of(self, member, settings, tls):
         node = self.node_at(member.peer)
-        if node is None or node.id != member.node or node.cluster_key.is_from_settings:
+        if node is None or node.is_hung or node.id != member.node or node.cluster_key.is_from_settings:
             return ""
         return node.cluster_key.text and key_id(node.cluster_key.text)
 
@@ -287,6 +312,9 @@ class _Connection(redis.Connection):
             return
         if (node := self.network.nodes.get(self.host)) is None or self.host in self.network.hidden:
             raise redis.ConnectionError("Connection refused")
+        if node.is_hung:
+            self.network.run_nodes(HANDSHAKE_TIMEOUT_S)
+            raise redis.TimeoutError("Timeout connecting to server")
         self.node, self.number = node, next(self.network.connection_numbers)
         encoding = "utf-8" if self.encoder.decode_responses else None
         self.replies = node.clients[self.number] = ReplyParser(encoding=encoding)

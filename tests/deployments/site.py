@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import random
 import sys
 import time
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from importlib import import_module
+from types import SimpleNamespace
 
 import argon2
 import msgspec
-from tests.deployments.machines import Machine, certificate_in
+from tests.deployments.machines import Machine, certificate_in, comity
 from tests.deployments.network import Network, replace_function
 
-from comity.ops.deploy.host import Host, HostFacts, HostUnreachableError
+from comity.ops.deploy.host import Host, HostError, HostFacts, HostUnreachableError
+from comity.ops.hosts.layout import BACKUP_SERVICE
 
 
 class Killed(BaseException):
@@ -85,11 +88,31 @@ class Site:
         for name in ("run", "write", "install", "systemctl"):
             monkeypatch.setattr(Host, name, self._request(getattr(Machine, name)))
         monkeypatch.setattr("comity.ops.deploy.agent.call", self._request(call_agent))
+        monkeypatch.setattr("comity.ops.deploy.agent.session", self._request(_undo_session))
         monkeypatch.setattr("comity.ops.deploy.remote.probe.connect", lambda targets: [""] * len(targets))
         monkeypatch.setattr("comity.ops.deploy.renew._old_certificate", old_certificate)
         # Every host sees the file server.
         monkeypatch.setattr("comity.ops.deploy.restore.source.Source.must_be_copied_to", lambda *_: False)
         monkeypatch.setattr("comity.ops.hosts.backup._HIDDEN", ())
+
+
+@contextmanager
+def _undo_session(machine, function, arguments, **secrets):
+    """Run `comity restore --before` once for its preview, and again when the answer comes."""
+    assert function == "undo"
+    found = machine.environment(f"{BACKUP_SERVICE.secrets}/backup.env") | secrets
+    words = "restore", found["BACKUP_URL"], found["BACKUP_KEY_OPTION"], *arguments
+    done = comity(*words, variables=found)
+    question = "Restore? [y/N]:" if "pass --yes" in done.stderr else done.stderr
+    screen = io.BytesIO(f"{done.stdout}\n{question}".encode())
+
+    def answer(_):
+        nonlocal done
+        done = comity(*words, "--yes", variables=found)
+
+    yield SimpleNamespace(write=answer), screen
+    if done.returncode:
+        raise HostError(done.stderr)
 
 
 class _VirtualDatetime(datetime):

@@ -74,6 +74,7 @@ def run_task(
     """Make a task's plan, show it and run it. The arguments after `make_plan` are every task's options."""
     from comity.ops.deploy import records
     from comity.ops.deploy.deployment import Deployment
+    from comity.ops.deploy.faults import naming_faults
     from comity.ops.deploy.restore.task import require_finished
 
     deployment = Deployment(secrets, typer.echo, timeout, ssh_user, backup_host)
@@ -82,7 +83,8 @@ def run_task(
             records.catch_up(deployment)
             if name not in records.TASKS_DURING_A_RESTORE:
                 require_finished(deployment)
-            plan = make_plan(deployment)
+            with naming_faults(deployment):
+                plan = make_plan(deployment)
         except (CommandError, OSError) as error:
             code = error.exit_code if isinstance(error, CommandError) else 1
             raise CommandError(f"{error}\nnothing was changed", code) from None
@@ -90,7 +92,8 @@ def run_task(
         if dry_run:
             typer.echo("dry run: nothing was changed")
             return
-        records.run(deployment, name, plan, lambda: yes or _confirm())
+        with naming_faults(deployment):
+            records.run(deployment, name, plan, lambda: yes or _confirm())
 
 
 def _confirm() -> bool:

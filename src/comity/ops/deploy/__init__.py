@@ -11,6 +11,7 @@
 | `node_folders`, `backup_service` | give a host its settings and master key, and change the backup |
 | `cluster` | query the running cluster, guard its majority, wait for it and test it |
 | `checks` | refuse a host that is the wrong one, or is not ready |
+| `faults` | say why a server does not serve, and which step helps |
 | `programs` | put a release on a host, and select the one that its services run |
 | `survey` | the members of a running cluster, with their hosts checked |
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, NoReturn
 
@@ -14,6 +14,25 @@ Report = Callable[[str], None]
 def refuse(reason: str, exit_code: int = 1) -> NoReturn:
     """End a task that has not begun."""
     raise CommandError(reason, exit_code)
+
+
+class BlockedError(CommandError):
+    """A step has failed in a way that repeating the task does not change. The message says what does."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, 1)
+
+
+class StepError(CommandError):
+    """A step has failed. `faults` describe the nodes that may be why, which a repetition would meet again."""
+
+    def __init__(self, cause: Exception, number: int, faults: Sequence[str] = ()) -> None:
+        self.cause, self.number = cause, number
+        lines = [str(cause), *(each for each in faults if each not in str(cause))]
+        if not isinstance(cause, BlockedError):
+            when = "once the cause is gone" if faults else "to continue"
+            lines.append(f"stopped at step {number}; {when}, repeat the command")
+        super().__init__("\n".join(lines), 1)
 
 
 class Step(NamedTuple):
@@ -57,7 +76,5 @@ class Plan:
             try:
                 step.action()
             except (CommandError, OSError) as error:
-                raise CommandError(
-                    f"{error}\nstopped at step {number}; to continue, repeat the command", 1
-                ) from None
+                raise StepError(error, number) from None
         report(self.result)

@@ -8,19 +8,22 @@ the cluster returns with the power, even if the administration machine does not.
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
 import redis
+from msgspec.structs import replace
 
 from comity.ops.backup_control import backup_progress, describe_shortfall, node_missing_backup
 from comity.ops.deploy import checks, gateways, observation
 from comity.ops.deploy.cluster import ELECTION_TIMEOUT_S
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
+from comity.ops.deploy.faults import Fault, fault_of_host, faults_in
 from comity.ops.deploy.host import Host
-from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.plan import BlockedError, Plan, refuse
 from comity.ops.deploy.rolling import state_if_any
 from comity.ops.errors import CommandError
 from comity.ops.hosts.layout import BACKUP_SERVICE
@@ -34,6 +37,8 @@ RUNNING_WRITES_S = 5.0
 BACKUP_TIMEOUT_S = 60.0
 """How long writes wait for the last recovery point, unless the operator has set a timeout."""
 GATEWAY_TIMEOUT_S = 60.0
+ABSENCE_TIMEOUT_S = 60.0
+"""How long a start waits for a node that is silent or cut off while the others serve."""
 _NO_BACKUP_HOST = "the backup's host cannot be reached, or lacks the service"
 _SKIP_ADVICE = "to stop without the last writes in the backup, pass --skip-backup"
 
@@ -44,16 +49,20 @@ def plan_stop(deployment: Deployment, *, skips_backup: bool = False) -> Plan:
     cluster, state = deployment.cluster, _state_with_majority(deployment)
     plan = Plan("the cluster is stopped; it starts when its hosts boot, or with comity deploy start")
     responding = {each.node for each in cluster.statuses() if each.status}
-    servers = _stoppable_servers(plan, deployment, state, responding)
+    faults = faults_in(deployment, state)
+    servers = _stoppable_servers(plan, deployment, state, responding, faults)
     members = [*deployment.nodes(), *deployment.gateways()]
-    pause = _WritePause([each for each in members if each.id in responding])
+    pause = _WritePause([each for each in members if each.id in responding], faults)
+    for node in [each for each in servers if faults.get(each) is Fault.SILENT]:
+        plan.add(f"stop {node}, which cannot be paused", partial(_stop, node, pause))
+        servers.remove(node)
     backup_hosts = [host for host, _ in observation.backup_services(deployment)]
     if skips_backup:
         plan.warnings.append("the backup may lack the last writes until the cluster runs again")
     elif state is None:
         _check_without_leader(plan, deployment, servers)
     elif backup_progress(cluster.url) is not None:
-        _plan_last_recovery_point(plan, deployment, pause)
+        _plan_last_recovery_point(plan, deployment, pause, lacks_nodes=bool(faults))
     elif deployment.backup_target():
         plan.warnings.append("no backup is running, so none gets the last writes")
     for host in backup_hosts:
@@ -70,37 +79,16 @@ def plan_stop(deployment: Deployment, *, skips_backup: bool = False) -> Plan:
 
 
 def plan_start(deployment: Deployment) -> Plan:
-    """Plan to start every service that has its data, and to test the cluster and its backup."""
+    """Plan to start every service that has its data, and to test the cluster and its backup.
+
+    The gateways and the backup need only a majority, so they do not wait for the other nodes.
+    """
     checks.check_directory(deployment, deployment.nodes())
-    plan, nodes = Plan("the cluster is running"), deployment.nodes()
-    missed = {each: reason for each in nodes if (reason := _why_not_startable(deployment, each))}
-    servers = [each for each in nodes if each not in missed]
-    problems = [f"{node} is left out: {reason}" for node, reason in missed.items()]
-    plan.warnings += problems
-    excused = {each.id for each in (*missed, *deployment.gateways())}
-
-    def start(node: Node) -> None:
-        try:
-            node.host.systemctl("start", node.service)
-        except CommandError as error:  # The others may be a majority.
-            problems.append(f"{node} has not started: {error}")
-            excused.add(node.id)
-
-    def verify() -> None:
-        started = [each for each in servers if each.id not in excused]
-        if 2 * len(started) <= len(nodes) and _state_with_majority(deployment) is None:
-            refuse("\n".join([*problems, "too few nodes run, so the cluster has no quorum"]))
-        deployment.cluster.wait_until_settled(excused, lambda: failure_among(started))
-        _end_pauses(deployment)
-        deployment.cluster.verify(excused, lambda: failure_among(started))
-
-    def report_problems() -> None:
-        if problems:
-            refuse("\n".join([*problems, "the cluster serves"]))
-
-    for node in servers:
-        plan.add(f"start {node}", partial(start, node))
-    plan.add("test the cluster", verify)
+    plan, start = Plan("the cluster is running"), _Start(deployment)
+    plan.warnings += start.problems
+    for node in start.servers:
+        plan.add(f"start {node}", partial(start.start_server, node))
+    plan.add("wait for a majority", start.await_majority)
     for node in _managed_gateways(plan, deployment, "start"):
         if deployment.facts(node).node.data_entries:
             action = partial(_start_gateway, deployment, node)
@@ -108,18 +96,107 @@ def plan_start(deployment: Deployment) -> Plan:
         else:
             plan.warnings.append(f"{node} has no data; run {gateways.install_command(node)}")
     if deployment.backup_target():
-        plan.add(
-            "start the backup, and wait for a recovery point", partial(_resume_backup, deployment, problems)
-        )
-    plan.add("check that nothing was left out", report_problems)
+        plan.add("start the backup, and wait for a recovery point", start.resume_backup)
+    plan.add("test the cluster", start.verify)
     return plan
+
+
+class _Start:
+    """The steps of a start. A node or backup that fails joins the `problems`, and the task goes on."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self._deployment, self._cluster, nodes = deployment, deployment.cluster, deployment.nodes()
+        # A node without data could form an empty cluster.
+        missed = {each: fault for each in nodes if (fault := fault_of_host(deployment, each))}
+        self.servers = [each for each in nodes if each not in missed]
+        self.problems = [fault.describe(deployment, node) for node, fault in missed.items()]
+
+    def start_server(self, node: Node) -> None:
+        """Start a node's service."""
+        try:
+            node.host.systemctl("start", node.service)
+        except CommandError as error:  # The others may be a majority.
+            self._give_up(node, f"{node} has not started: {error}")
+
+    def await_majority(self) -> None:
+        """Wait until a majority serves, and end its pause."""
+        deployment, count = self._deployment, len(self._deployment.nodes())
+        if 2 * len(self.servers) <= count and _state_with_majority(deployment) is None:
+            raise BlockedError("\n".join([*self.problems, "too few nodes run, so the cluster has no quorum"]))
+
+        def pending() -> str:
+            if isinstance(state := self._cluster.current_state(), str):
+                return state
+            # A node that has outlived a stop is still paused. It accepts this command only once it serves.
+            healthy = [each for each in deployment.nodes() if state.is_healthy(each.id)]
+            serving = sum(not _send(each, "CLIENT", "UNPAUSE") for each in healthy)
+            return "" if 2 * serving > count else f"{serving} of {count} nodes serve"
+
+        def watch() -> str:
+            failures = list(filter(None, (failure_among([each]) for each in self.servers)))
+            return "\n".join(failures) if 2 * (len(self.servers) - len(failures)) <= count else ""
+
+        self._cluster.wait(pending, watch)
+
+    def resume_backup(self) -> None:
+        """Start the backup, unless the operator has ended it."""
+        deployment, url = self._deployment, self._cluster.url
+        if backup_progress(url) is None and not node_missing_backup(url):
+            deployment.report(
+                "  comity backup stop has ended the backup; to start it, run comity deploy install"
+            )
+        elif host := _backup_host(deployment):
+            try:
+                _run_backup(deployment, host)
+            except CommandError as error:
+                self.problems.append(f"the backup on {host} does not work: {error}")
+        else:
+            self.problems.append(
+                f"{_NO_BACKUP_HOST}, so the backup is left out; when that host is back, run comity deploy "
+                "start, or else move the backup with comity deploy install --backup-host HOST"
+            )
+
+    def verify(self) -> None:
+        """Test every node that comes to serve, and report what was left out."""
+        deployment, cluster = self._deployment, self._cluster
+        deployment.forget_facts()
+        patience_s = min(ABSENCE_TIMEOUT_S, (deployment.timeout_s or math.inf) / 2)
+        deadline_s = time.monotonic() + patience_s
+
+        def pending() -> str:
+            is_late = time.monotonic() >= deadline_s
+            if not isinstance(state := cluster.current_state(), str):
+                for node, fault in faults_in(deployment, state).items():
+                    is_hopeless = fault is Fault.REFUSED or (is_late and fault is not Fault.BEHIND)
+                    if is_hopeless and node in self.servers:
+                        self._give_up(node, fault.describe(deployment, node))
+            return cluster.unsettled(self._excused)
+
+        try:
+            cluster.wait(pending, lambda: failure_among(self.servers))
+            _end_pauses(deployment)
+            cluster.verify(self._excused, lambda: failure_among(self.servers))
+        except CommandError as error:
+            refuse("\n".join([*self.problems, str(error)]))
+        if self.problems:
+            raise BlockedError("\n".join([*self.problems, "the cluster serves"]))
+
+    @property
+    def _excused(self) -> set[int]:
+        members = (*self._deployment.nodes(), *self._deployment.gateways())
+        return {each.id for each in members if each not in self.servers}
+
+    def _give_up(self, node: Node, reason: str) -> None:
+        self.servers.remove(node)
+        self.problems.append(reason)
 
 
 class _WritePause:
     """Keeps writes waiting at some nodes. Each node needs it, because a follower writes to the log too."""
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
-        self._nodes, self._paused = nodes, list[Node]()
+    def __init__(self, nodes: Sequence[Node], faulty: Collection[Node]) -> None:
+        """The `faulty` nodes may reject the pause, as they do writes."""
+        self._nodes, self._faulty, self._paused = nodes, faulty, list[Node]()
 
     def begin(self) -> None:
         """Pause the writes, and let those end that have begun."""
@@ -131,7 +208,9 @@ class _WritePause:
         """Extend the pause, or raise `CommandError`. It returns "", so that it can `watch` a wait."""
         errors = {node: _send(node, "CLIENT", "PAUSE", str(1000 * PAUSE_S), "WRITE") for node in self._paused}
         for node, error in errors.items():
-            if error:
+            if error and node in self._faulty:
+                self.forget(node)
+            elif error:
                 refuse(f"cannot pause the writes at {node}: {error}")
         return ""
 
@@ -160,10 +239,8 @@ def _end_pauses(deployment: Deployment) -> None:
     cluster, members = deployment.cluster, [*deployment.nodes(), *deployment.gateways()]
 
     def pending() -> str:
-        responding = {each.node for each in cluster.statuses() if each.status}
-        return "; ".join(
-            filter(None, (_send(at, "CLIENT", "UNPAUSE") for at in members if at.id in responding))
-        )
+        ready = {each.node for each in cluster.statuses() if each.is_ready}
+        return "; ".join(filter(None, (_send(at, "CLIENT", "UNPAUSE") for at in members if at.id in ready)))
 
     try:
         cluster.wait(pending, timeout_s=ELECTION_TIMEOUT_S)
@@ -178,23 +255,26 @@ def _state_with_majority(deployment: Deployment) -> ClusterState | None:
 
 
 def _stoppable_servers(
-    plan: Plan, deployment: Deployment, state: ClusterState | None, responding: set[int]
+    plan: Plan,
+    deployment: Deployment,
+    state: ClusterState | None,
+    responding: set[int],
+    faults: Mapping[Node, Fault],
 ) -> list[Node]:
-    """Refuse if a server runs and cannot be paused and stopped. One that seems to be off is left out."""
+    """Refuse if a server runs and cannot be stopped. One that seems to be off is left out."""
     found = []
     for node in deployment.nodes():
-        if node.id not in responding and state and state.leader.is_linked_to(node.id):
-            refuse(f"{node} is running, but this machine cannot query it; stop it first")
+        is_linked = state is not None and state.leader.is_linked_to(node.id)
+        is_running = node.id in responding or is_linked
         if observation.installed(deployment, node):
-            if node.id in responding:
+            if is_running:
                 checks.check_stoppable(deployment, node)
             found.append(node)
-        elif node.id in responding:
-            refuse(f"{node} is running, but {_why_not_installed(deployment, node)}; stop it first")
-        else:
-            plan.warnings.append(
-                f"{node} does not respond, and is left out: {_why_not_installed(deployment, node)}"
-            )
+        elif is_running:
+            reason = deployment.login_error(node) or "its host lacks the service"
+            refuse(f"{node} is running, but {reason}; stop it first")
+        if fault := faults.get(node) or fault_of_host(deployment, node):
+            plan.warnings.append(fault.describe(deployment, node))
     return found
 
 
@@ -209,7 +289,10 @@ def _check_without_leader(plan: Plan, deployment: Deployment, servers: Sequence[
     )
 
 
-def _plan_last_recovery_point(plan: Plan, deployment: Deployment, pause: _WritePause) -> None:
+def _plan_last_recovery_point(
+    plan: Plan, deployment: Deployment, pause: _WritePause, *, lacks_nodes: bool
+) -> None:
+    """If the cluster `lacks_nodes`, writes that only they have are out of reach, however long this waits."""
     cluster = deployment.cluster
 
     def complete() -> None:
@@ -218,21 +301,21 @@ def _plan_last_recovery_point(plan: Plan, deployment: Deployment, pause: _WriteP
             pause.begin()
             cluster.wait_for_recovery_point(pause.renew, cluster.timeout_s or BACKUP_TIMEOUT_S)
             pause.renew()
-            progress = backup_progress(cluster.url)
-            if (
-                shortfall := describe_shortfall(progress, is_complete=True)
-                if progress
-                else "the backup has ended"
-            ):
+            if (progress := backup_progress(cluster.url)) is None:
+                refuse("the backup has ended")
+            if progress.warning and lacks_nodes:
+                deployment.report(f"  warning: in the backup, {progress.warning}")
+                progress = replace(progress, warning="")
+            if shortfall := describe_shortfall(progress, is_complete=True):
                 refuse(shortfall)
         except CommandError as error:
-            refuse(f"{error}\nthe cluster keeps running; {_SKIP_ADVICE}")
+            raise BlockedError(f"{error}\nthe cluster keeps running; {_SKIP_ADVICE}") from None
 
     def catch_up() -> None:
         try:
             _run_backup(deployment, _backup_host(deployment))
         except CommandError as error:
-            refuse(f"{error}\nthe cluster keeps running; {_SKIP_ADVICE}")
+            raise BlockedError(f"{error}\nthe cluster keeps running; {_SKIP_ADVICE}") from None
 
     if deployment.description.backup and _backup_host(deployment) is None:
         plan.warnings.append(f"{_NO_BACKUP_HOST}; if the backup is down, pass --skip-backup")
@@ -254,16 +337,6 @@ def _run_backup(deployment: Deployment, host: Host | None) -> None:
     else:
         host.systemctl("start", BACKUP_SERVICE)
         deployment.cluster.wait_for_recovery_point(lambda: host.failure_of(BACKUP_SERVICE))
-
-
-def _resume_backup(deployment: Deployment, problems: list[str]) -> None:
-    url = deployment.cluster.url
-    if backup_progress(url) is None and not node_missing_backup(url):
-        deployment.report("  comity backup stop has ended the backup; to start it, run comity deploy install")
-    elif host := _backup_host(deployment):
-        _run_backup(deployment, host)
-    else:
-        problems.append(f"{_NO_BACKUP_HOST}, so the backup is left out")
 
 
 def _managed_gateways(plan: Plan, deployment: Deployment, action: str) -> list[Node]:
@@ -304,15 +377,3 @@ def _require_stopped(deployment: Deployment) -> None:
     for each in deployment.cluster.statuses():
         if each.status and each.node in servers:
             refuse(f"{servers[each.node]} runs again; its host may have booted")
-
-
-def _why_not_installed(deployment: Deployment, node: Node) -> str:
-    return deployment.login_error(node) or "its host lacks the service"
-
-
-def _why_not_startable(deployment: Deployment, node: Node) -> str:
-    if not (found := observation.installed(deployment, node)):
-        return _why_not_installed(deployment, node)
-    if not found.data_entries:  # It could form an empty cluster.
-        return f"it has no data; mount its disk, or if that is lost, run comity deploy rebuild {node.id}"
-    return ""

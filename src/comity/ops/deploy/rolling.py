@@ -10,6 +10,7 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.deploy import gateways, startup
 from comity.ops.deploy.checks import check_host, check_stoppable
 from comity.ops.deploy.deployment import Deployment, Node, by_host, failure_among
+from comity.ops.deploy.faults import Fault, is_refused
 from comity.ops.deploy.host import HostError
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.errors import CommandError
@@ -69,6 +70,8 @@ class Rollout:
             try:
                 if is_optional and node.is_gateway and not (state and state.is_healthy(node.id)):
                     refuse("it does not serve; once it does, repeat this command")
+                if state and is_refused(statuses.get(node.id)):
+                    refuse(Fault.REFUSED.describe(deployment, node))
                 _check(deployment, node, responds=node.id in statuses, has_leader=state is not None)
                 nodes.append(node)
             except CommandError as error:

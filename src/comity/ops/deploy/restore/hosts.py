@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-from comity.ops.deploy import checks, services
+from comity.ops.deploy import checks, observation, services
 from comity.ops.deploy.deployment import OPTIONS_COPY, Deployment, NewHost, Node, by_host
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
@@ -44,7 +44,8 @@ def choose_nodes(
         refuse("name each host once", 2)
     if not (hosts or is_practice):
         _require_known_roles(deployment)
-    named = named or {each.address: [each.address] for each in present.values()}
+    default = _able_to_practise(deployment) if is_practice and not hosts else list(present.values())
+    named = named or {each.address: [each.address] for each in default}
     chosen: dict[Node, list[str]] = {}
     for (address, names), instance in itertools.product(named.items(), deployment.instances):
         node = deployment.node_at(unused_id([*issued, *(each.id for each in chosen)], instance), address)
@@ -66,6 +67,13 @@ def choose_nodes(
         checks.check_host(deployment, node, may_be_blank=True)
         chosen[node] = list(dict.fromkeys([*(issued[old.id] if old else ()), *names]))
     return chosen
+
+
+def _able_to_practise(deployment: Deployment) -> list[Node]:
+    """A practice needs only one host. If none is installed, the checks say what each lacks."""
+    nodes = deployment.nodes()
+    reachable = list(filter(deployment.can_reach, nodes))
+    return [each for each in reachable if observation.installed(deployment, each)] or reachable or nodes
 
 
 def _require_known_roles(deployment: Deployment) -> None:

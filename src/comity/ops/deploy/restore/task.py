@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from comity.ops.deploy import backup_environment, checks, observation, programs
+from comity.ops.deploy import backup_environment, checks, faults, observation, programs
 from comity.ops.deploy.deployment import Deployment, NewHost, Node, by_host
 from comity.ops.deploy.drafts import DraftPlan, draft_of
 from comity.ops.deploy.host import Host
@@ -148,6 +148,7 @@ class _Planner:
         check_hosts(plan, draft, nodes, source)
         steps.plan_programs(self.release)
         if request.practice:
+            plan.warnings += faults.present_faults(self.deployment)
             steps.plan_practice(source, self.release, at_ms)
         else:
             plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), draft.per_host)])
