@@ -307,14 +307,16 @@ def test_compose_restores_to_new_volumes_with_the_steps_of_the_manual(engine: En
     )
     compose.run("admin", "cli", "SET", "order", "paid")
     up("backup")
-    compose.run("setup", "--installed")
-    for name in ("backup", *nodes):
+    compose.run("setup", "--installed", "--node", "1003")  # The certificate that a rebuild leaves.
+    for name in (*nodes, "backup"):  # The backup must also stop without a cluster.
         compose.processes[name].terminate()
         assert compose.processes[name].wait(TIMEOUT_S) == 0
 
     assert compose.start("restore").wait(TIMEOUT_S) != 0, "the volume has data"
     compose.load(VOLUME_SUFFIX="-1")
     assert "default: 1 key" in compose.run("restore")
+    compose.run("setup", "-c", *re.findall(r"sh setup -c '(.*)'", PAGE), entrypoint="sh")
+    compose.run("setup")
     up("node1")
     add, promote = re.findall(r"compose run --rm admin (member .*)", PAGE)
     for node in "23":
@@ -326,4 +328,7 @@ def test_compose_restores_to_new_volumes_with_the_steps_of_the_manual(engine: En
     up("node3")  # Without the token, its definition has changed.
     up("backup")
     assert "paid" in compose.run("admin", "cli", "GET", "order")
-    assert "all members are healthy: 1, 2, 3" in compose.run("admin", "doctor")
+    findings = compose.run("admin", "doctor")
+    assert "all members are healthy: 1, 2, 3" in findings
+    assert "is on the machine of nodes 1" in findings
+    assert "comity deploy" not in findings
