@@ -198,7 +198,7 @@ class Machine:
         variables = self.environment(JOIN_FILE) | {"COMITY_RESERVE_BYTES": "0"}
         with (
             patch("comity.server.node.serve", serve),
-            patch("comity.server.node.machine_id", lambda: self.address),
+            patch("comity.server.config.machine_id", lambda: self.address),
         ):
             return comity("serve", "--config", file, *self.options, variables=variables)
 

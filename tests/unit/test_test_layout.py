@@ -29,7 +29,8 @@ COPIES = {
     "comity.chaos.cluster or tests.support.real_nodes": (
         r'(COMITY|"comity[\w.]*"|ENTRY_POINT),\s+"serve"(?!, "--gateway")',
         'Popen([*COMITY, "serve"])',
-        {"support/real_nodes.py"},
+        # The second starts nodes in a PID namespace, and stops them before they serve.
+        {"support/real_nodes.py", "integration/test_first_process.py"},
     ),
 }
 

@@ -48,6 +48,8 @@ from comity.server.memory_budget import (
 )
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
+from comity.system.calls import machine_id
+from comity.system.containers import is_in_container
 from comity.system.limits import scaled_cache_bytes
 
 ENGINES = ("rocksdb", "memory")
@@ -211,6 +213,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 sentinel_master=self.sentinel_master,
                 sentinel_without_password=self.sentinel_without_password,
                 machine=Machine(_parse_labels(self.labels), self.cluster_address),
+                machine_id=machine_id(),
+                in_container=is_in_container(),
             )
         except (ConfigError, msgspec.ValidationError) as error:
             raise SettingsError(str(error)) from error

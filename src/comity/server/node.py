@@ -61,8 +61,7 @@ from comity.server.tracing import Exporter
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
 from comity.store.search.replica import stemmer_problem
-from comity.system.calls import machine_id, trim_heap
-from comity.system.containers import is_in_container
+from comity.system.calls import trim_heap
 from comity.system.limits import limit_blas_threads, scaled_cache_bytes
 from comity.version import __version__
 
@@ -148,12 +147,7 @@ class Node:
         path = settings.audit_path() if listen else ""
         audit = AuditLog(path, cipher=self.cipher()) if path else None
         config = msgspec.structs.replace(
-            config,
-            entropy=os.urandom(32),
-            audit=audit is not None,
-            embedded=not listen,
-            in_container=is_in_container(),
-            machine_id=machine_id(),
+            config, entropy=os.urandom(32), audit=audit is not None, embedded=not listen
         )
         if listen and settings.insecure:
             self.log_event(
