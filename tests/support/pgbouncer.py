@@ -1,4 +1,4 @@
-"""PgBouncer in transaction mode, in front of a PostgreSQL test server."""
+"""PgBouncer in front of a PostgreSQL test server."""
 
 import os
 import shutil
@@ -21,18 +21,19 @@ listen_port = {port}
 unix_socket_dir =
 auth_type = trust
 auth_file = {folder}/users
-pool_mode = transaction
+pool_mode = {mode}
 default_pool_size = {pool_size}
 server_round_robin = 1
 server_login_retry = 1
+query_wait_timeout = {wait_s}
 """
 
 
 @contextmanager
-def pgbouncer(postgresql, pool_size=4):
+def pgbouncer(postgresql, pool_size=4, mode="transaction", wait_s=120):
     """Start a pooler for the primary of a `chaos.targets.postgresql.PostgreSQL`, and yield its URL.
 
-    Transactions take turns among the server's sessions, so a client that depends on a session fails.
+    By default, transactions take turns among the server's sessions, so a client that depends on one fails.
     """
     program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     if program is None:
@@ -43,7 +44,13 @@ def pgbouncer(postgresql, pool_size=4):
         (folder / "users").write_text('"comity" ""\n')
         (folder / "pool.ini").write_text(
             CONFIGURATION.format(
-                host=primary.host, server_port=primary.port, port=port, folder=folder, pool_size=pool_size
+                host=primary.host,
+                server_port=primary.port,
+                port=port,
+                folder=folder,
+                pool_size=pool_size,
+                mode=mode,
+                wait_s=wait_s,
             )
         )
         command = [program, str(folder / "pool.ini")]

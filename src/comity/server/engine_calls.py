@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import threading
 import time
+from asyncio import TimerHandle
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -14,6 +16,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from comity.node.runtime.turn import EngineCall
+from comity.protocols.engine.chores import Chore
 from comity.protocols.engine.contract import PATIENCE_S, Engine, EngineError, Unavailable
 from comity.server.backend_config import MAX_BACKEND_CONNECTIONS
 from comity.server.backend_url import public_url
@@ -22,6 +25,8 @@ from comity.server.host_loop import HostLoop
 
 MAX_BACKENDS = 64
 IDLE_TIMEOUT_S = 60.0
+SLOW_CHORE_S = 1.0
+"""If a chore takes longer, those behind it start at once, so that each group notices an outage in time."""
 
 
 class EngineWorker:
@@ -37,8 +42,39 @@ class EngineWorker:
         self._queue: SimpleQueue[tuple[float, EngineCall] | None] = SimpleQueue()
         self._engine: Engine | None = None
         self._connect_lock = threading.Lock()
+        self._chores = deque[EngineCall]()
+        """The first is running, and the others wait for it."""
+        self._chore_timer: TimerHandle | None = None
 
     def submit(self, call: EngineCall) -> None:
+        """Queue a call. A `Chore` first waits for the earlier ones."""
+        if not isinstance(call.call, Chore):
+            self._start(call)
+            return
+        self._chores.append(call)
+        if len(self._chores) == 1:
+            self._start_chore()
+
+    def _start_chore(self) -> None:
+        chore = self._chores[0]
+        self._chore_timer = timer = self.driver.loop.call_later(SLOW_CHORE_S, self._start_all_chores)
+
+        def end(then: Callable[[Any], None], result: object) -> None:
+            timer.cancel()
+            if self._chores and self._chores[0] is chore:
+                self._chores.popleft()
+                if self._chores:
+                    self._start_chore()
+            then(result)
+
+        self._start(chore._replace(done=partial(end, chore.done), failed=partial(end, chore.failed)))
+
+    def _start_all_chores(self) -> None:
+        self._chores.popleft()
+        while self._chores:
+            self._start(self._chores.popleft())
+
+    def _start(self, call: EngineCall) -> None:
         """Queue a call, and start another thread if all are busy and the limit allows it."""
         self.pending_calls += 1
         self.last_used_s = time.monotonic()
@@ -73,6 +109,8 @@ class EngineWorker:
 
     def close(self) -> None:
         """Stop the threads and close the backend. Pending calls get no callback."""
+        if self._chore_timer is not None:
+            self._chore_timer.cancel()
         for _ in range(self.thread_count):
             self._queue.put(None)
         self.thread_count = 0

@@ -2,16 +2,17 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from subprocess import PIPE, STDOUT, Popen
 
 import psycopg
 import pytest
 import redis
+from tests.support.pgbouncer import pgbouncer
 from tests.support.real_nodes import DisposableProcess
 from tests.support.waiting import until
 
-from comity.protocols.engine.contract import ANY, NoConnectionLeft, Row, Space
+from comity.protocols.engine.contract import ANY, NoConnectionLeft, Row, Space, Unavailable
 from comity.server import disposable
 from comity.server.config import load
 from comity.server.external import _postgresql_pool
@@ -108,3 +109,34 @@ def test_process_keeps_to_its_limit(postgresql, limit, tmp_path):
     finally:
         process.kill()
         process.client.close()
+
+
+@pytest.mark.parametrize("mode", ["session", "transaction"])
+def test_two_drivers_share_a_pooler_with_one_server(postgresql, engine, mode):
+    with pgbouncer(postgresql, 1, mode) as url, ExitStack() as stack, ThreadPoolExecutor(6) as pool:
+        drivers = [stack.enter_context(closing(PostgreSQL(url))) for _ in range(2)]
+        assert all(pool.map(lambda each: each.write(SPACE, [ROW])[0], drivers * 6))
+        for each in drivers:
+            until("the mode is known", lambda each=each: mode == "session" or not each._pool._holds_servers)
+
+
+def test_pooler_that_ends_the_wait_is_full_and_one_without_postgresql_is_not(postgresql, engine, monkeypatch):
+    def failure():
+        with pytest.raises(Unavailable) as raised:
+            pooled.write(SPACE, [ROW])
+        return raised.value
+
+    monkeypatch.setattr(_postgresql_pool, "FULL_SERVER_WAIT_S", 0)
+    with pgbouncer(postgresql, 1, "session", wait_s=0.3) as url, closing(PostgreSQL(url)) as pooled:
+        with psycopg.connect(url) as other:
+            other.execute("SELECT")
+            assert repr(failure()) == "NoConnectionLeft('query_wait_timeout')"
+        assert pooled.write(SPACE, [ROW]) == [True]
+        pooled.close()
+        postgresql.primary.stop()
+        try:
+            until("it is an outage", lambda: not isinstance(failure(), NoConnectionLeft))
+        finally:
+            postgresql.primary.start()
+            postgresql.wait_ready()
+        until("it serves again", lambda: pooled.write(SPACE, [ROW]), retry_on=Unavailable)

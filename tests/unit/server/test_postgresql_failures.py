@@ -19,6 +19,7 @@ class Session:
     """Stands for both psycopg's connection and libpq's."""
 
     closed = is_sending = False
+    backend_pid = 0
 
     def __init__(self, server, host):
         self.server, self.host, self.socket, self.pgconn = server, host.encode(), server.silent_file, self
@@ -82,6 +83,9 @@ def server(module, monkeypatch):
     monkeypatch.setattr(psycopg, "connect", lambda host, **_: Session(fake, host.split(",")[0]))
     monkeypatch.setattr("comity.server.external._postgresql_connection._decode_rows", lambda _: [(False,)])
     monkeypatch.setattr(module, "PATIENCE_S", 0)
+    monkeypatch.setattr("comity.server.external._postgresql_hosts.PATIENCE_S", 0)
+    monkeypatch.setattr("comity.server.external._postgresql_pool.FULL_SERVER_WAIT_S", 0)
+    monkeypatch.setattr("comity.server.external._postgresql_pool.RETRY_S", 0)
     monkeypatch.setattr(module, "TRUSTED_IDLE_S", 3600)
     yield fake
     for end in pipe:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Protocol, cast
 
 from comity.protocols.engine.batches import BatchLimits, Command, CommandQueue
+from comity.protocols.engine.chores import Chore
 from comity.protocols.engine.committed import Committed
 from comity.protocols.engine.contract import (
     ANY,
@@ -526,7 +527,7 @@ class EngineCore(KeyedCore):
                 self.report_write("")
             done()
 
-        self.ask(probe, on_result, on_result)
+        self.ask(Chore(probe), on_result, on_result)
 
     # -- the rest of the contract
 

@@ -28,7 +28,8 @@ TEXT, BIGINT, BYTEA, BYTEA_ARRAY, BIGINT_ARRAY = 25, 20, 17, 1001, 1016
 PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
-CONFIGURE = """SELECT pg_is_in_recovery(), set_config('statement_timeout', %(timeout_ms)s, true),
+CONFIGURE = """SELECT pg_is_in_recovery(), pg_backend_pid(),
+    set_config('statement_timeout', %(timeout_ms)s, true),
     set_config('client_min_messages', 'warning', true), """
 """The first statement of a transaction, which ends with its `setup`."""
 # Statistics are missing or wrong for a new namespace, so the planner is left no choice but the primary key.
@@ -79,6 +80,10 @@ class Unusable(Unavailable):
     """A call that had no effect because its connection is closed, or leads to a standby."""
 
 
+class Silent(Unavailable):
+    """A read that got no response in time."""
+
+
 class ReadOnly(Rejected):
     """A write that had no effect because the primary is set to be read-only."""
 
@@ -87,9 +92,16 @@ class Connection:
     """A connection to the primary or a pooler. It must be closed after any error."""
 
     def __init__(self, parameters: Mapping[str, Any]) -> None:
+        began_s = time.monotonic()
         self._connection, self._refusal = _connect(parameters)
+        self.login_s = time.monotonic() - began_s
+        self.server_pid: int | None = None
+        """The server process that has run the last transaction."""
+        self.shares_server = False
+        """Whether the connection is known to have no server of its own, as in a pooler's transaction mode."""
         self._next_stall_check_s = float("-inf")
         self._libpq = self._connection.pgconn
+        self._announced_pid = self._libpq.backend_pid
         self._libpq.enter_pipeline_mode()
         self._poll = select.poll()
         self._warnings = warnings = list[str]()
@@ -101,6 +113,11 @@ class Connection:
                 warnings.append(notice.message_primary or "")
 
         self._connection.add_notice_handler(warned)
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether a transaction has shown a pooler, which reports a process ID of its own at the login."""
+        return self.server_pid not in (None, self._announced_pid)
 
     def leads_to(self, host: Mapping[str, str]) -> bool:
         """Return whether libpq has chosen this host, hostaddr and port. An empty value is the default."""
@@ -141,8 +158,7 @@ class Connection:
                 self._send(statement, given)
             self._libpq.pipeline_sync()
             self._receive(deadline_s)
-            if self._receive(deadline_s).get_value(0, 0) != b"\0":
-                raise Unusable(f"{self._refusal}; {ONLY_STANDBY}" if self._refusal else ONLY_STANDBY)
+            self._check_server(self._receive(deadline_s))
             results = [self._receive(deadline_s) for _ in statements]
             # An earlier error makes the server skip COMMIT. A later one, such as a deferred cancel, can
             # follow a commit that has succeeded, whatever its SQLSTATE.
@@ -150,7 +166,7 @@ class Connection:
             self._receive(deadline_s)
         except TimeoutError:
             message = f"PostgreSQL did not respond within {timeout_s:.0f} s"
-            raise (EngineError if writes else Unavailable)(message) from None
+            raise (EngineError if writes else Silent)(message) from None
         except psycopg.Error as error:
             if writes and has_reached_commit:
                 raise EngineError(first_line(error)) from None
@@ -179,6 +195,14 @@ class Connection:
     def close(self) -> None:
         """Disconnect, without waiting for the server."""
         self._connection.close()
+
+    def _check_server(self, configured: PGresult) -> None:
+        """Note which server has run `CONFIGURE`. Raises `Unusable` for a standby."""
+        if configured.get_value(0, 0) != b"\0":
+            raise Unusable(f"{self._refusal}; {ONLY_STANDBY}" if self._refusal else ONLY_STANDBY)
+        pid = int.from_bytes(configured.get_value(0, 1) or b"")
+        self.shares_server |= self.server_pid not in (None, pid)
+        self.server_pid = pid
 
     def _send(self, statement: str, given: Mapping[str, Parameter]) -> None:
         text, names = _number_placeholders(statement)

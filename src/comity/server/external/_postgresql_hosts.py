@@ -8,11 +8,19 @@ that its standby was promoted.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
-from comity.protocols.engine.contract import PATIENCE_S, EngineError
-from comity.server.external._postgresql_connection import Connection
+from comity.protocols.engine.contract import PATIENCE_S, EngineError, NoConnectionLeft
+from comity.server.external._postgresql_connection import Connection, Silent
+
+FULL_SERVER = re.compile(
+    "too many (clients|connections)|remaining connection slots|no more connections"
+    "|client connections exceeded|max client(s| connections) reached|query_wait_timeout",
+    re.IGNORECASE,
+)
+"""Matches the refusals of a full server, role, database or pooler. They have no SQLSTATE of their own."""
 
 
 class Hosts:
@@ -30,9 +38,21 @@ class Hosts:
         """Threads share this list, so it is replaced and never changed."""
 
     def connect(self) -> Connection:
-        """Return a new connection. Raises the first `EngineError` if no host works."""
-        if not self._all:
-            return Connection(self._parameters)
+        """Return a new connection that has run a transaction. Raises the first `EngineError` if no host
+        works, as `NoConnectionLeft` if that host is full.
+        """
+        try:
+            return self._connect_to_any() if self._all else _tested(Connection(self._parameters))
+        except Silent as error:
+            raise NoConnectionLeft(
+                f"{error} after a login: a pooler's pool is full, or its server is away"
+            ) from None
+        except EngineError as error:
+            if FULL_SERVER.search(str(error)):
+                raise NoConnectionLeft(str(error)) from None
+            raise
+
+    def _connect_to_any(self) -> Connection:
         left, errors = self._candidates, list[EngineError]()
         while left and len(errors) < len(self._all):
             lists = {name: ",".join(host[name] for host in left) for name in left[0]}
@@ -43,9 +63,8 @@ class Hosts:
                 break
             others = [host for host in left if not connection.leads_to(host)]
             try:
-                connection.transact((), {}, PATIENCE_S, writes=False)
+                _tested(connection)
             except EngineError as error:
-                connection.close()
                 errors.append(error)
                 left = others
             else:
@@ -57,3 +76,13 @@ class Hosts:
     def forget_failures(self) -> None:
         """Let the next connection go to any host."""
         self._candidates = self._all
+
+
+def _tested(connection: Connection) -> Connection:
+    """Run an empty transaction, and close the connection if that fails."""
+    try:
+        connection.transact((), {}, PATIENCE_S, writes=False)
+    except BaseException:
+        connection.close()
+        raise
+    return connection

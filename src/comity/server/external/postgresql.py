@@ -190,7 +190,7 @@ class PostgreSQL:
         self._pool = Pool(self._hosts.connect)
         self._locks = LockPlanner()
         self._routines = Routines(ROUTINES, PARAMETER_TYPES, self._run)
-        self._indexes = ExpiryIndexes(self._run, self._hosts.connect)
+        self._indexes = ExpiryIndexes(self._run, self._pool.open_separate)
 
     def follow_format(self, cluster_format: int) -> None:
         """Stop making way for releases without key locks, from format 15 on.
@@ -208,7 +208,7 @@ class PostgreSQL:
         has_ranges: bool = False,
         setup: str = SET_UP_PLANNER,
     ) -> list[Any]:
-        """Run a transaction, and return the rows of its last statement. If an idle connection turns out to be
+        """Run a transaction, and return the rows of its last statement. If a connection turns out to be
         useless before anything took effect, use a new one, which may lead to another host.
         """
         arrays = [each for each in given.values() if isinstance(each, list)]
@@ -225,19 +225,16 @@ class PostgreSQL:
             except BaseException as error:
                 if isinstance(error, ReadOnly):
                     self._hosts.forget_failures()
-                connection.close()
-                self.close()  # The idle connections go to the same server.
+                self.close()  # The other connections go to the same server.
+                self._pool.give_back(connection, is_reusable=False)
                 raise
-            if size < REUSE_BELOW_BYTES:
-                self._pool.give_back(connection)
-            else:
-                connection.close()
+            self._pool.give_back(connection, is_reusable=size < REUSE_BELOW_BYTES)
             return rows
 
-        if idle := self._pool.take_idle():
-            with suppress(Unusable, ReadOnly):
-                return run_on(idle)
-        return run_on(self._pool.take_new())
+        first = self._pool.take()
+        with suppress(Unusable, ReadOnly):
+            return run_on(first)
+        return run_on(self._pool.take())
 
     def _rows(self, routine: Routine, space: Space, **given: Parameter) -> list[Row]:
         found = self._routines.run(
@@ -364,8 +361,8 @@ class PostgreSQL:
         return durability_findings(dict(self._run([INSPECT], {}, writes=False)))
 
     def close(self) -> None:
-        """Close the idle connections."""
-        self._pool.close_idle()
+        """Close the connections, each as soon as no call uses it."""
+        self._pool.close_all()
 
 
 def durability_findings(settings: dict[str, str]) -> Findings:

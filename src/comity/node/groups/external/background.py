@@ -10,6 +10,7 @@ from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.headers import index_scanner, scan_headers
 from comity.node.groups.external.layout import BOOKKEEPING
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.protocols.engine.chores import Chore
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Engine, EngineError, Fenced, Range, Row
 from comity.protocols.engine.core import EngineCore
 from comity.replica import LINEARIZABLE, NEVER, KeyOperation
@@ -99,7 +100,7 @@ class ExpirySweeper:
         def scan(engine: Engine) -> tuple[list[Row], bool]:
             return scan_headers(engine, space, keys, PAGE_ROWS), index_scanner(engine) is not None
 
-        core.ask(scan, lambda result: self._on_page(*result), self._pause)
+        core.ask(Chore(scan), lambda result: self._on_page(*result), self._pause)
 
     def _pause(self, error: EngineError | None = None) -> None:
         if error is not None and not isinstance(error, Fenced):
@@ -123,7 +124,7 @@ class ExpirySweeper:
         if self.area == BOOKKEEPING and expired and core.abilities:
             deletions = [row._replace(value=None) for row in expired[: core.abilities.keys_at_once]]
             self._next_row_key = deletions[-1].place + b"\0"
-            core.ask(lambda engine: engine.write(space, deletions), schedule, schedule)
+            core.ask(Chore(lambda engine: engine.write(space, deletions)), schedule, schedule)
         else:
             delete_expired(self.group, [row.place for row in expired], schedule)
 

@@ -7,6 +7,7 @@ from comity.node.groups.external.background import is_resting
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.peers import Peers
 from comity.node.runtime.messages import core as messages
+from comity.protocols.engine.chores import Chore
 from comity.protocols.engine.contract import PROBE, EngineError, Fenced
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
@@ -46,7 +47,7 @@ class HealthCheck:
             self._finish()
         else:
             self._checked_ns = None
-            core.ask(lambda engine: engine.read(space, [PROBE]), self._on_read, self._on_read_failed)
+            core.ask(Chore(lambda engine: engine.read(space, [PROBE])), self._on_read, self._on_read_failed)
 
     def _on_read(self, _: object) -> None:
         self._fenced_checks = 0

@@ -20,6 +20,7 @@ from comity.node.groups.external.background import (
 from comity.node.groups.external.headers import index_scanner
 from comity.node.groups.external.layout import ALL_VALUES
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.protocols.engine.chores import Chore
 from comity.protocols.engine.contract import Engine, EngineError, Range, Rejected, Space
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
@@ -101,7 +102,8 @@ class IndexSweeper:
             return
         self.deadline_ns = NEVER
         space, start, now_ms = self.core.space, self._position, self.context.wall_ms
-        self.core.ask(lambda engine: self._find(engine, space, start, now_ms), self._on_page, self._on_error)
+        find = Chore(lambda engine: self._find(engine, space, start, now_ms))
+        self.core.ask(find, self._on_page, self._on_error)
 
     def _rest(self, rest_ns: int) -> None:
         self.deadline_ns = self.context.now_ns + rest_ns
