@@ -140,3 +140,21 @@ def test_pooler_that_ends_the_wait_is_full_and_one_without_postgresql_is_not(pos
             postgresql.primary.start()
             postgresql.wait_ready()
         until("it serves again", lambda: pooled.write(SPACE, [ROW]), retry_on=Unavailable)
+
+
+def test_two_processes_count_and_publish_through_one_server_in_session_mode(postgresql, tmp_path):
+    with pgbouncer(postgresql, 1, "session") as url, ExitStack() as stack:
+        processes = [DisposableProcess(tmp_path, url, "--cluster", "turns") for _ in range(2)]
+        for process in processes:
+            process.start()
+            stack.callback(process.kill)
+            process.wait_for("ready node")
+        clients = [stack.enter_context(redis.Redis.from_url(each.url)) for each in processes]
+        with ThreadPoolExecutor(4) as pool:
+            assert sorted(pool.map(lambda each: each.incr("n"), clients * 10)) == list(range(1, 21))
+        subscriber = stack.enter_context(clients[0].pubsub())
+        subscriber.subscribe("news")
+        assert subscriber.get_message(timeout=30)["type"] == "subscribe"
+        clients[1].publish("news", "hello")
+        assert subscriber.get_message(timeout=30)["data"] == b"hello"
+        assert not any("engine failed" in each.log.read_text() for each in processes)
