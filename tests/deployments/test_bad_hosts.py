@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 import typer
-from tests.deployments.bad_hosts import HUNG, OFF, REINSTALLED, STATES, BadHost
+from tests.deployments.bad_hosts import HUNG, OFF, REFUSED, REINSTALLED, STATES, BadHost
 from tests.deployments.life import ADDRESSES, Life
 from tests.deployments.machines import BACKUP, NODE
 from tests.deployments.truth import call, check_keys, running_backups
@@ -55,9 +55,9 @@ def cluster_with(state, address, root):
         try:
             life.task("install", *SERVERS, "--package", life.wheel, "--backup", life.truth.target)
             call(SERVERS, "KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
-            call(SERVERS, "FLUSHDB")
-            call(SERVERS, "SET", "key-1", "value")
-            time.sleep(3)
+            for words in (("SET", "key-1", "value"), ("FLUSHDB",), ("SET", "key-1", "value")):
+                call(SERVERS, *words)
+                time.sleep(2)
             yield life, BadHost(life, address, state)
         finally:
             life.site.close()
@@ -84,7 +84,7 @@ def test_practice_start_and_stop_finish_what_they_can(state, address, tmp_path):
         def start():
             output = run("start", exit_code=1)
             assert running_backups(life.machines) == [life.truth.target] * has_backup
-            assert has_backup or "--backup-host" in output
+            assert has_backup or "the backup is left out" in output
             check_keys(bad.others, {"key-1"})
 
         assert "can be restored" in run("restore", "--practice", exit_code=0)
@@ -116,6 +116,7 @@ def test_task_works_or_names_the_bad_host_and_a_step_that_helps(state, address, 
                 try:
                     if done.returncode:
                         bad.check_advice(done)
+                        assert state != REFUSED or "not finished after" not in done.stderr, done.stderr
                     elif done.args[1] != "uninstall":
                         check_keys([at for at in bad.others if at in life.network.nodes], {"key-1"})
                 except AssertionError as error:

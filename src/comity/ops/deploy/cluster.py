@@ -10,6 +10,7 @@ from typing import Any
 import redis
 
 from comity.keyspaces.catalogue import DEFAULT
+from comity.node.groups.peers import names_lost_state
 from comity.observe.deadline import ProgressDeadline
 from comity.observe.status import Status
 from comity.ops import admin_http
@@ -165,7 +166,16 @@ class Cluster:
             errors = (_round_trip_error(each) for each in _expected(seen, down))
             return next(filter(None, errors), "") if seen else "no node responds"
 
-        self.wait(pending, watch)
+        def refusal() -> str:
+            seen = self.statuses()
+            # The cluster readmits a gateway by itself.
+            excused = {*down, *(node for each in seen for node in each.gateways)}
+            refused = [each.node for each in seen if is_refused(each) and each.node not in excused]
+            return (
+                f"the test of the cluster needs node {refused[0]}, which the others refuse" if refused else ""
+            )
+
+        self.wait(pending, lambda: watch() or refusal())
 
     def wait_for_recovery_point(self, watch: Callable[[], str] = str, timeout_s: float = 0) -> None:
         """Wait until the backup has everything that has been written so far."""
@@ -184,6 +194,13 @@ class Cluster:
             return f"the backup has no new recovery point{progress.trouble and ': '}{progress.trouble}"
 
         self.wait(pending, watch, timeout_s, counters.copy)
+
+
+def is_refused(seen: NodeStatus | None) -> bool:
+    """Return whether a node reports that the others refuse it. No wait changes that."""
+    return bool(
+        seen and seen.status and not seen.is_ready and names_lost_state(seen.status.health, seen.node)
+    )
 
 
 def _expected(seen: list[NodeStatus], down: Collection[int]) -> list[NodeStatus]:

@@ -7,13 +7,12 @@ from contextlib import contextmanager, suppress
 from enum import Enum
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.node.groups.peers import names_lost_state
 from comity.ops.deploy import observation
 from comity.ops.deploy.adoption import UNFINISHED_FILE
+from comity.ops.deploy.cluster import is_refused
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.plan import StepError
 from comity.ops.errors import CommandError
-from comity.ops.node_status import NodeStatus
 from comity.ops.rebuild.cluster_state import MAX_LAG_ENTRIES, ClusterState
 
 
@@ -43,13 +42,6 @@ class Fault(Enum):
         names = {"id": node.id, "service": node.service.name, "redis": node.redis, "peer": node.peer}
         login_error = deployment.login_error(node) if self is Fault.OFF else ""
         return f"{node} {self.value.format(login_error=login_error, **names)}"
-
-
-def is_refused(seen: NodeStatus | None) -> bool:
-    """Return whether a node reports that the others refuse it. No wait changes that."""
-    return bool(
-        seen and seen.status and not seen.is_ready and names_lost_state(seen.status.health, seen.node)
-    )
 
 
 def fault_of_host(deployment: Deployment, node: Node) -> Fault | None:

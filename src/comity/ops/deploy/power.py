@@ -151,10 +151,13 @@ class _Start:
             except CommandError as error:
                 self.problems.append(f"the backup on {host} does not work: {error}")
         else:
-            self.problems.append(
-                f"{_NO_BACKUP_HOST}, so the backup is left out; when that host is back, run comity deploy "
-                "start, or else move the backup with comity deploy install --backup-host HOST"
+            home = str(deployment.backup_host(nodes := deployment.nodes()))
+            step = (
+                "it returns once that host is started, rebuilt or replaced"
+                if home in [str(each.host) for each in nodes]
+                else f"switch on {home}, or move the backup with comity deploy install --backup-host HOST"
             )
+            self.problems.append(f"{_NO_BACKUP_HOST}, so the backup is left out; {step}")
 
     def verify(self) -> None:
         """Test every node that comes to serve, and report what was left out."""

@@ -9,8 +9,9 @@ from functools import partial
 from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.deploy import gateways, startup
 from comity.ops.deploy.checks import check_host, check_stoppable
+from comity.ops.deploy.cluster import is_refused
 from comity.ops.deploy.deployment import Deployment, Node, by_host, failure_among
-from comity.ops.deploy.faults import Fault, is_refused
+from comity.ops.deploy.faults import Fault
 from comity.ops.deploy.host import HostError
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.errors import CommandError
