@@ -14,7 +14,7 @@ import typer
 from comity.cli.errors import execute_or_exit
 from comity.cli.options import AsJson, Url
 from comity.cli.value_options import duration_option
-from comity.observe.absence import AWAY
+from comity.observe.absence import AWAY, is_shut_out
 from comity.observe.cluster_view import ClusterView, NodeView, decode_cluster
 
 if TYPE_CHECKING:
@@ -122,12 +122,15 @@ def _format_cell(column: str, value: object) -> str:
 def _node_rows(before: ClusterView, now: ClusterView) -> list[Row]:
     """Return one row of load figures per node, computed from two samples."""
     earlier = {each.node: each for each in before.nodes}
+    own = _sight(next((each for each in now.nodes if each.node == now.node), None))
+    is_blind = own is not None and is_shut_out(own.health, now.node)
+    silence = f"cannot be seen from node {now.node}" if is_blind else "no answer"
     rows = []
     for each in now.nodes:
         sight, last = _sight(each), _sight(earlier.get(each.node))
         if (absence := now.absence_of(each.node)) and absence.cause == AWAY:
             sight = None  # The last sample of a node outlives it by some seconds.
-        state = "no answer" if sight is None else "serves" if sight.ready else sight.health
+        state = silence if sight is None else "serves" if sight.ready else sight.health
         passed_s = _elapsed_s(before, earlier.get(each.node), now, each)
         figures = {}
         if last and sight and last.incarnation == sight.incarnation and passed_s > 0:

@@ -17,6 +17,7 @@ ERROR_TEXTS = (
     "CLUSTERDOWN the engine of '…': …",
     "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
     "CLUSTERDOWN this node cannot read the format of '…': nothing was done; upgrade it",
+    "CLUSTERDOWN this node has lost its data directory: nothing was done; use another node",
     "CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one",
     "CLUSTERDOWN this node is not a replica of '…': nothing was done; use …",
     "CLUSTERDOWN this node runs on an old copy of its data directory: nothing was done; use another node",

@@ -19,7 +19,15 @@ from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, LOADING_ERROR, OLD_COPY, STOPPING
+from comity.node.runtime.errors import (
+    DISK_STALLED,
+    EMPTY_DIRECTORY,
+    HELD,
+    LOADING,
+    LOADING_ERROR,
+    OLD_COPY,
+    STOPPING,
+)
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
@@ -122,7 +130,9 @@ class Admission:
             group.cached_rejections = (DISK_STALLED if context.withdrawn else HELD,) * 5
             group.admission_epoch = STALE_EPOCH
             return
-        if not context.serving or context.bootstrapping:
+        if context.is_refused_as_empty:
+            error = EMPTY_DIRECTORY
+        elif not context.serving or context.bootstrapping:
             error = LOADING
         elif context.is_refused_copy:
             error = OLD_COPY

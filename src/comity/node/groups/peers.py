@@ -28,6 +28,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
+from comity.observe.absence import names_lost_state
 from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Codec, Contradiction, Member, NodeId
@@ -58,11 +59,6 @@ def old_copy_rejection(peer: NodeId) -> str:
         f"node {peer} {phrases.OLD_COPY}, so it has lost acknowledged writes and votes. Start it with "
         "its current data directory, or rebuild it from the others with `comity rebuild`"
     )
-
-
-def names_lost_state(text: str, node: NodeId) -> bool:
-    """Return whether a text includes the rejection of a node for an empty or outdated data directory."""
-    return any(f"node {node} {words}" in text for words in (phrases.LOST_STATE, phrases.OLD_COPY))
 
 
 class PeerListener(Protocol):
@@ -446,6 +442,8 @@ class Peers:
             and reason.startswith(f"node {self.context.node} {phrases.LOST_STATE}")
         ):
             self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
+            self.context.is_refused_as_empty = True
+            self.context.admission_epoch += 1
         stemmers = self.context.stemmers
         if (
             stemmers

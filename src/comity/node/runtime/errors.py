@@ -40,6 +40,9 @@ OLD_COPY = resp.error(
     f"CLUSTERDOWN this node runs on an old copy of its data directory: {phrases.NOTHING_DONE}; use another "
     "node"
 )
+EMPTY_DIRECTORY = resp.error(
+    f"CLUSTERDOWN this node has lost its data directory: {phrases.NOTHING_DONE}; use another node"
+)
 STOPPING = f"-TRYAGAIN {phrases.STOPPING}: {phrases.NOTHING_DONE}; use another one\r\n".encode()
 TAKES_WORK = f"-TRYAGAIN {phrases.STOPPING}, and the script takes a job: {phrases.NOTHING_DONE}\r\n".encode()
 """Why a run is discarded; see `WorkerGrace`. No client gets it."""
@@ -131,7 +134,7 @@ REJECTIONS: dict[Rejection, tuple[bytes | str, ...]] = {
     ),
     # This node does not recover soon, or not without an operator.
     Rejection(can_fail_over=True, is_outage=True): (
-        DISK_STALLED, NOT_A_MEMBER, OLD_COPY, REPLICA_DAMAGED,
+        DISK_STALLED, EMPTY_DIRECTORY, NOT_A_MEMBER, OLD_COPY, REPLICA_DAMAGED,
         *_texts("CLUSTERDOWN", f"this node cannot read the format…{phrases.NOTHING_DONE}"),
         *_texts("CLUSTERDOWN", f"this node is not a replica…{phrases.NOTHING_DONE}"),
     ),

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from comity.node.groups.peers import Peers, names_lost_state
-from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence
+from comity.node.groups.peers import Peers
+from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence, names_lost_state
 from comity.units import SECOND_NS
 
 FRESH_NS = 5 * SECOND_NS

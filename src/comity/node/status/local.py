@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from comity.formats import phrases
 from comity.keyspaces import databases, gateways, progress
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
@@ -87,6 +88,8 @@ class LocalStatus:
             return f"stopped: {fatal}"
         if stall := self.stalls.unready_reason:
             return stall
+        if self.context.is_refused_as_empty:
+            return "the data directory is empty"
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"
         if self.context.bootstrapping:
@@ -100,7 +103,7 @@ class LocalStatus:
         if self.config.charters_only:
             return "this node serves only signed requests for Byzantine keyspaces"
         if self.peers.removed:
-            return "this node is not a member of the cluster: it was removed, or is still being added"
+            return f"{phrases.NOT_A_MEMBER}: it was removed, or is still being added"
         if self.audit.write_error:
             return f"the audit log cannot be written: {self.audit.write_error}"
         for group in self.router.replicas.values():

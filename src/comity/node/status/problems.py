@@ -366,6 +366,10 @@ def _wrong_clocks(survey: Survey) -> Iterator[Problem]:
 
 
 def _unknowns(survey: Survey) -> Iterator[Problem]:
+    if survey.outsiders and survey.unchecked:
+        text = f"cannot be seen from {name_nodes(survey.outsiders)}, and may be serving"
+        remedy = "Open the dashboard of another node, or run `comity status` where it reaches one."
+        yield _problem(UNKNOWN, "out-of-sight", "nodes", name_nodes(survey.unchecked), text, remedy)
     for node, report in survey.reports.items():
         subject = f"node {node}"
         if node in survey.absences and report.status is None:
@@ -378,10 +382,11 @@ def _unknowns(survey: Survey) -> Iterator[Problem]:
                 UNKNOWN, "no-address", "nodes", subject, text, f"comity member update {node} PEER REDIS"
             )
         elif report.status is None and report.error:
-            text = f"is connected to its peers, but cannot be queried from this machine: {report.error}"
+            state = "is running" if survey.outsiders else "is connected to its peers"
+            text = f"{state}, but cannot be queried from this machine: {report.error}"
             remedy = "Check the login, the certificate, and any firewall in front of its Redis port."
             yield _problem(PROBLEM, "query-failed", "nodes", subject, text, remedy)
-        elif node in survey.unchecked:
+        elif node in survey.unchecked and not survey.outsiders:
             yield _problem(UNKNOWN, "unchecked", "nodes", subject, "has not reported its status yet")
     if brief := survey.answers.keys() - survey.measured.keys():
         text = f"disks, certificates and the backup cannot be checked: {survey.reports[min(brief)].error}"

@@ -191,6 +191,8 @@ class Readiness:
         context = self.context
         if context.fatal_error or context.stopping:
             return "the node is stopping"
+        if context.is_refused_as_empty:
+            return "the node has lost its data directory"
         if not context.serving or context.bootstrapping:
             return "the node is starting"
         if context.is_refused_copy:

@@ -13,10 +13,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.node.groups.peers import names_lost_state
 from comity.node.runtime.alert_rules import AlertInput
 from comity.node.runtime.messages.core import NodeSample, sample_in
-from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, WITHOUT_DATA, Absence
+from comity.observe.absence import (
+    AWAY,
+    LOST_DATA,
+    UNLINKED,
+    WITHOUT_DATA,
+    Absence,
+    is_shut_out,
+    names_lost_state,
+)
 from comity.observe.cluster_view import ClusterView, decode_cluster
 from comity.observe.status import Status, decode_status, reported_quorum_loss
 
@@ -71,6 +78,9 @@ class Survey:
         self.reports = {each.node: each for each in reports}
         answers = {each.node: decode_status(each.status) for each in reports if each.status is not None}
         self._all_views = {each.node: decode_cluster(each.cluster) for each in reports if each.cluster}
+        is_blind = all(is_shut_out(status.health, node) for node, status in answers.items())
+        self.outsiders = set(answers) if is_blind else set()
+        """The nodes that have answered, if the members refuse all of them. They cannot see the cluster."""
         self.without_data = self._find_nodes_without_data(answers)
         self.answers = {node: status for node, status in answers.items() if node not in self.without_data}
         """The replies to COMITY.STATUS, without those of nodes that know nothing about the cluster."""
@@ -105,7 +115,7 @@ class Survey:
     def _find_non_members(self) -> set[int]:
         ready = {node: each for node, each in self.answers.items() if each.ready}
         listed = {node for each in ready.values() for node in each.member_addresses}
-        return self.answers.keys() - ready.keys() - listed if listed else set()
+        return self.answers.keys() - ready.keys() - listed if listed else self.outsiders - self.without_data
 
     def _is_in_touch(self, node: int) -> bool:
         """Return whether some node is connected to a member, and none of those finds it silent."""
@@ -117,12 +127,17 @@ class Survey:
         rows = (row for view in self.views.values() for row in view.nodes if row.node == node)
         return any(row.age_ms is not None and row.age_ms < JUST_NOW_MS for row in rows)
 
+    def _refuses_an_outsider(self, node: int) -> bool:
+        """Return whether a member must be running, because a node that has answered still hears from it."""
+        views = [view for each, view in self._all_views.items() if each in self.outsiders]
+        return any(view.absences is not None and not view.absence_of(node) for view in views)
+
     def _absence_of(self, node: int) -> Absence | None:
         """Return why a member that has not answered is absent, or None if another is in touch with it."""
         error = self.reports[node].error
         if self._is_in_touch(node):
             return _STALLED if error and self.views and not self._has_just_answered_a_peer(node) else None
-        if not (self.answers or error):
+        if not (self.answers.keys() - self.outsiders or error) or self._refuses_an_outsider(node):
             return None
         seen = sorted(self._absences_seen(node), key=lambda each: each.cause != UNLINKED)
         found = seen[0] if seen else Absence()

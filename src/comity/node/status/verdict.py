@@ -39,7 +39,7 @@ def judge(reports: Sequence[Report]) -> HealthVerdict:
     if unserved or not survey.answers:
         # The nodes that were not asked may form a majority.
         is_partial = bool(survey.unchecked) or any(each.name == "query-failed" for each in problems)
-        state = DEGRADED if is_partial else UNAVAILABLE
+        state = DEGRADED if is_partial or _is_fault_local(survey) else UNAVAILABLE
     else:
         state = DEGRADED if levels[PROBLEM] else UNKNOWN if levels[UNKNOWN] else HEALTHY
     counts = [
@@ -49,6 +49,9 @@ def judge(reports: Sequence[Report]) -> HealthVerdict:
     ]
     ready = sum(status.ready and node not in survey.absences for node, status in survey.statuses.items())
     nodes = f"{ready} of {len(reports)} node{'s' if len(reports) > 1 else ''} ready"
+    if survey.outsiders and survey.unchecked:
+        verb = "are" if len(survey.outsiders) > 1 else "is"
+        nodes = f"{name_nodes(survey.outsiders)} {verb} refused and cannot see the others"
     areas = {
         "availability": _availability(survey, unserved),
         "backup": _attention(problems, "backup") or _backup(survey),
@@ -69,7 +72,18 @@ def _unserved_keyspaces(survey: Survey) -> list[str]:
     return [name for name in names if all(each[name].is_faulty for each in known if name in each)]
 
 
+def _is_fault_local(survey: Survey) -> bool:
+    """Return whether ready nodes that have not answered hold all that is faulty at those that have."""
+    ready = {node for node, each in survey.measured.items() if each.ready and node not in survey.absences}
+    groups = [(node, group) for node, each in survey.measured.items() for group in each.groups]
+    faulty = {group.number for node, group in groups if node in survey.answers and group.trouble}
+    held = {group.number for node, group in groups if node in ready}
+    return bool(ready) and ready.isdisjoint(survey.answers) and faulty <= held
+
+
 def _availability(survey: Survey, unserved: list[str]) -> str:
+    if survey.outsiders:
+        return f"{UNKNOWN}: {name_nodes(survey.outsiders)} cannot serve, and no other node has answered"
     known = {node: each for node, status in survey.answers.items() if (each := status.availability)}
     if not known:
         return "unknown: no node reports it"

@@ -45,7 +45,7 @@ LASTING = {
     Refusal.NODE: (
         *("LOADING", "MISCONF the audit log", "CLUSTERDOWN the disk of this node is stalled"),
         *("CLUSTERDOWN this node is not a member", "CLUSTERDOWN this node runs on an old copy"),
-        "TRYAGAIN this node is stopping",
+        *("CLUSTERDOWN this node has lost its data", "TRYAGAIN this node is stopping"),
     ),
     Refusal.BACKEND: ("CLUSTERDOWN external backend", "CLUSTERDOWN the engine"),
     Refusal.REPLICAS: (

@@ -12,8 +12,11 @@ const MAX_STATUS_AGE_MS = 4000;
  * demand, so a missing status does not mean anything yet. A status is as old as the pause since the previous poll. */
 export function markUnreachable(cluster, isSettled, pauseMs) {
   const serving = cluster.nodes.find((row) => row.node === cluster.node).sight;
+  // A node that the others refuse knows nothing about them.
+  const isRefused = cluster.verdict.problems.some(({ name }) => name === "out-of-sight");
   for (const row of cluster.nodes) {
-    if (row.node === cluster.node) continue;
+    if (isRefused) Object.assign(row, row.node === cluster.node ? { isRefused } : { isUnknown: true, sight: undefined });
+    if (isRefused || row.node === cluster.node) continue;
     const isLinked = serving.linked.includes(row.node);
     const isCurrent = isLinked && row.sight && row.age_ms <= MAX_STATUS_AGE_MS + pauseMs;
     // A node that has just started is not connected to its peers yet.
@@ -34,16 +37,16 @@ export function markServingNodeDown(cluster) {
 }
 
 /** Returns [CSS class, text] for a node's state. */
-export function nodeState({ down, cause, isUnknown, sight }) {
+export function nodeState({ down, cause, isRefused, isUnknown, sight }) {
   if (down) return ["bad", ABSENCE_LABELS[cause] ?? "unreachable"];
   if (!sight) return ["faint", isUnknown ? "unknown" : "connecting"];
-  return sight.ready ? ["good", "healthy"] : ["bad", "not ready"];
+  return sight.ready ? ["good", "healthy"] : ["bad", isRefused ? "refused" : "not ready"];
 }
 
 /** Returns every shard with its keyspace, `leader`, `keys`, `bytes`, and `copies`, the state of each replica. */
 export function describeShards(cluster) {
   const rows = new Map(cluster.nodes.map((row) => [row.node, row]));
-  const isUnknown = cluster.nodes.every(({ sight }) => !sight);
+  const isUnknown = cluster.nodes.every(({ sight, isRefused }) => !sight || isRefused);
   const reported = Map.groupBy(
     cluster.nodes.flatMap(({ node, sight }) => (sight?.groups ?? []).map((group) => ({ node, ...group }))),
     (group) => group.number,
