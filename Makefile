@@ -30,7 +30,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install lint format docs docs-serve docs-generate mutants reach guards compatibility evidence evidence-raft figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install test-image lint format docs docs-serve docs-generate mutants reach guards compatibility evidence evidence-raft figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -42,6 +42,7 @@ help:
 	@echo "make test-PART      run one part of those: unit, simulation, mutants, processes-1 or processes-2"
 	@echo "make test-stalls    run the tests of real processes, and pause those processes at random (SEED=1)"
 	@echo "make test-install   install the wheel and the git URL with the newest and oldest dependencies"
+	@echo "make test-image     build the container image, and run the manifests on it (as root, with buildah, debootstrap and bubblewrap)"
 	@echo "make setup          install the development tools into $(VENV)"
 	@echo "make lint           run ruff, mypy --strict, import-linter and the import cycle check"
 	@echo "make docs           build the manual as a searchable site in site/; make docs-serve also serves it"
@@ -125,6 +126,9 @@ test-stalls: setup
 
 test-install: setup
 	$(BIN)/python tools/check_install.py
+
+test-image: setup
+	FORBID_SKIPS=true $(BIN)/python -m pytest $(PLUGINS) tests/image $(ARGS)
 
 lint: setup
 	$(BIN)/ruff check .

@@ -16,6 +16,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -70,6 +71,7 @@ class Engine:
         self._namespaces: list[str] = []
         self._processes: list[subprocess.Popen[bytes]] = []
         self._addresses: dict[str, str] = {}
+        self._publishing = threading.Lock()
 
     def open(self) -> None:
         """Create the bridge and the image's own files."""
@@ -128,10 +130,11 @@ class Engine:
 
     def publish(self, name: str, address: str) -> None:
         """Make a name resolve to an address in all containers."""
-        self._addresses[name] = address
-        draft = self.directory / "image/etc/hosts.new"
-        draft.write_text("".join(f"{address} {name}\n" for name, address in self._addresses.items()))
-        draft.replace(draft.with_suffix(""))
+        with self._publishing:
+            self._addresses[name] = address
+            draft = self.directory / "image/etc/hosts.new"
+            draft.write_text("".join(f"{address} {name}\n" for name, address in self._addresses.items()))
+            draft.replace(draft.with_suffix(""))
 
     def http_status(self, sandbox: Sandbox, scheme: str, port: int, path: str, timeout_s: float) -> int:
         """Send a request as kubelet does, without credentials or a CA. Return the status, or 0 for none."""
