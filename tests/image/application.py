@@ -4,7 +4,6 @@
 `lost HOST` prints how many of the acknowledged writes that host lacks.
 """
 
-import itertools
 import json
 import sys
 import time
@@ -41,8 +40,8 @@ def value_of(key):
 def write(writer):
     """Return the wait for each acknowledged key, and the errors. A failed write is repeated."""
     client, waits_s, errors = connect("comity"), {}, []
-    for number in itertools.count():
-        key, began_s = f"orders:{writer}:{number}", time.monotonic()
+    while not (HERE / "stop").exists():
+        key, began_s = f"orders:{writer}:{len(waits_s)}", time.monotonic()
         while key not in waits_s:
             try:
                 client.set(key, value_of(key))
@@ -51,10 +50,9 @@ def write(writer):
                 errors.append(f"{type(error).__name__}: {error}")
             time.sleep(PAUSE_S)
         (HERE / "writing").touch()
-        if (HERE / "stop").exists():
-            return waits_s, errors
-        if number % WRITES_PER_CONNECTION == 0:
+        if len(waits_s) % WRITES_PER_CONNECTION == 0:
             client.connection_pool.disconnect()
+    return waits_s, errors
 
 
 def write_until_stopped():

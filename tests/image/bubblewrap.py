@@ -1,7 +1,7 @@
 """Runs the built image under bubblewrap, in the network of tests/support/containers.py.
 
 A container has the image's files as its read-only root, its own process IDs with its command as PID 1, and
-no capabilities. Memory limits and the seccomp profile are not applied.
+no capabilities. Memory limits, the seccomp profile and Compose's `init` are not applied.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Builds deploy/Dockerfile with buildah, on a base from debootstrap in place of the image that it names.
 
-Packages come from this machine's Debian mirror and pip index. The base and the layers stay in the cache
-directory, so a second build repeats only the steps whose input has changed.
+Packages come from this machine's Debian mirror and pip index. The base stays in the cache directory.
 """
 
 from __future__ import annotations
@@ -77,14 +76,12 @@ class Builder:
         """Build the image and return its name. This machine's settings are mounted, and stay out of it."""
         name, pip_conf, certificates = "localhost/comity:test", self.cache / "pip.conf", "/run/machine.crt"
         pip_conf.write_text(pip_configuration(certificates))
-        # The OCI format has no HEALTHCHECK.
-        options = ["--isolation", "chroot", "--format", "docker", "--layers", "--pull-never"]
+        # The OCI format has no HEALTHCHECK. --layers is slow with vfs, which copies all files for each step.
+        options = ["--isolation", "chroot", "--format", "docker", "--pull-never"]
         options += ["--volume", f"{pip_conf}:/etc/pip.conf:ro"]
         options += ["--volume", f"{ssl.get_default_verify_paths().cafile}:{certificates}:ro"]
         options += ["--build-arg", f"BASE={self._base()}", "--file", DEPLOY / "Dockerfile"]
-        # vfs stores each layer as a full copy, so only those of the two tagged stages are kept.
-        for stage in (["--target", "build", "--tag", f"{name}-build"], ["--tag", name]):
-            subprocess.run([*self._command, "build", *options, *stage, DEPLOY.parent], check=True)
+        subprocess.run([*self._command, "build", *options, "--tag", name, DEPLOY.parent], check=True)
         self._buildah("rmi", "--prune")
         return name
 

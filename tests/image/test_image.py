@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import shutil
+import signal
 from collections import Counter
 from pathlib import Path
 
@@ -10,9 +12,9 @@ import pytest
 from tests.image.bubblewrap import ImageEngine
 from tests.image.build import Builder
 from tests.image.kubelet import StatefulSet, stop
-from tests.support.containers import DEPLOY
-from tests.support.orchestrators import Compose
+from tests.support.compose_restore import check_restore_with_compose
 from tests.support.stateful_set import TIMEOUT_S, Deployment, wait_for, with_new_claims
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
@@ -87,6 +89,14 @@ def start_backup(kubernetes):
     return backup
 
 
+def examine(admin):
+    """Run `doctor`, which must succeed and give no advice that is meant for hosts."""
+    findings = admin.exec("comity", "doctor")
+    assert "all members are healthy: 1, 2, 3" in findings
+    assert "comity deploy" not in findings
+    return findings
+
+
 def restore(deployment):
     """Take the steps of the manual's "Restoring", from the stopped cluster to the new one's backup."""
     kubernetes = deployment.kubernetes
@@ -124,7 +134,7 @@ def test_pods_keep_every_acknowledged_write_through_a_rollout_and_a_restore(engi
         )
         application.assert_nothing_is_lost(pods.values())
         assert max(waits_s) < LONGEST_WAIT_S
-        report(admin.exec("sh", "-c", "comity doctor 2>&1; echo exit $?"))
+        report(examine(admin))
 
         wait_for(
             "the backup has all keys",
@@ -136,4 +146,22 @@ def test_pods_keep_every_acknowledged_write_through_a_rollout_and_a_restore(engi
     restore(deployment)
     application.assert_nothing_is_lost(pods.values())
     assert deployment.call("SET order paid", "DBSIZE") == ["True", str(len(waits_s) + 1)]
-    report(admin.exec("sh", "-c", "comity doctor 2>&1; echo exit $?"))
+    report(examine(admin))
+
+
+def test_node_obeys_sigterm_as_pid_1_while_it_imports(engine):
+    process = Deployment(engine).kubernetes.create_pod("StatefulSet", "comity", 0).process
+    status = Path(f"/proc/{process.first_process()}/status")
+
+    def catches_sigterm():
+        """The kernel drops a signal for which PID 1 has no handler."""
+        (caught,) = re.findall(r"SigCgt:\t(\w+)", status.read_text())
+        return int(caught, 16) >> (signal.SIGTERM - 1) & 1
+
+    until("the node has a handler", catches_sigterm)
+    process.terminate()
+    assert process.wait(TIMEOUT_S) == 128 + signal.SIGTERM
+
+
+def test_compose_services_start_and_restore_to_new_volumes(engine):
+    check_restore_with_compose(engine)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.compose_restore import check_restore_with_compose
 from tests.support.containers import DEPLOY, Engine
 from tests.support.orchestrators import Compose, manifests
 from tests.support.stateful_set import PAGE, TIMEOUT_S, Deployment, wait_for, with_new_claims
@@ -290,45 +291,4 @@ def test_running_pod_learns_that_a_backup_is_expected_and_the_admin_pod_reports_
 
 @pytest.mark.soak
 def test_compose_restores_to_new_volumes_with_the_steps_of_the_manual(engine: Engine) -> None:
-    compose, nodes = Compose(engine), ("node1", "node2", "node3")
-
-    def up(*names: str) -> None:
-        for name in names:
-            if name in compose.processes:
-                compose.processes[name].terminate()
-                compose.processes[name].wait(TIMEOUT_S)
-            compose.start(name)
-        wait_for(f"{names} are healthy", lambda: all(map(compose.is_healthy, names)))
-
-    compose.run("setup")
-    up(*nodes)
-    assert NEVER_STARTED in compose.run(
-        "admin", "-c", "COMITY_URL=$(cat /secrets/url) comity doctor || :", entrypoint="sh"
-    )
-    compose.run("admin", "cli", "SET", "order", "paid")
-    up("backup")
-    compose.run("setup", "--installed", "--node", "1003")  # The certificate that a rebuild leaves.
-    for name in (*nodes, "backup"):  # The backup must also stop without a cluster.
-        compose.processes[name].terminate()
-        assert compose.processes[name].wait(TIMEOUT_S) == 0
-
-    assert compose.start("restore").wait(TIMEOUT_S) != 0, "the volume has data"
-    compose.load(VOLUME_SUFFIX="-1")
-    assert "default: 1 key" in compose.run("restore")
-    compose.run("setup", "-c", *re.findall(r"sh setup -c '(.*)'", PAGE), entrypoint="sh")
-    compose.run("setup")
-    up("node1")
-    add, promote = re.findall(r"compose run --rm admin (member .*)", PAGE)
-    for node in "23":
-        token = re.findall(r"--join-token (\S+)", compose.run("admin", *add.replace("2", node).split()))[0]
-        compose.load(VOLUME_SUFFIX="-1", JOIN_TOKEN=token)
-        compose.start(f"node{node}")
-        compose.run("admin", *promote.replace("2", node).split())
-    compose.load((DEPLOY / "compose.yaml").read_text().replace("/archive", "/second"), VOLUME_SUFFIX="-1")
-    up("node3")  # Without the token, its definition has changed.
-    up("backup")
-    assert "paid" in compose.run("admin", "cli", "GET", "order")
-    findings = compose.run("admin", "doctor")
-    assert "all members are healthy: 1, 2, 3" in findings
-    assert "is on the machine of nodes 1" in findings
-    assert "comity deploy" not in findings
+    check_restore_with_compose(engine)
