@@ -69,9 +69,9 @@ class Application:
         writes = json.loads((self.directory / "writes.json").read_text())
         return list(writes["waits_s"].values()), Counter(writes["errors"])
 
-    def assert_nothing_is_lost(self, pods):
-        lost = [int(self.admin.exec("python", "/tmp/application.py", "lost", pod.host_name)) for pod in pods]
-        assert lost == [0, 0, 0]
+    def lost(self, pods):
+        """Return, for each pod, how many acknowledged writes a client cannot read there."""
+        return [int(self.admin.exec("python", "/tmp/application.py", "lost", pod.host_name)) for pod in pods]
 
 
 def assert_is_confined(pod):
@@ -132,7 +132,7 @@ def test_pods_keep_every_acknowledged_write_through_a_rollout_and_a_restore(engi
             f"rollout: {len(waits_s)} acknowledged writes, longest wait {max(waits_s):.2f} s, "
             f"slowest shutdown {shutdown_s:.1f} s, repeated after errors: {dict(errors)}"
         )
-        application.assert_nothing_is_lost(pods.values())
+        assert application.lost(pods.values()) == [0, 0, 0]
         assert max(waits_s) < LONGEST_WAIT_S
         report(examine(admin))
 
@@ -144,8 +144,10 @@ def test_pods_keep_every_acknowledged_write_through_a_rollout_and_a_restore(engi
         nodes.delete()
 
     restore(deployment)
-    application.assert_nothing_is_lost(pods.values())
-    assert deployment.call("SET order paid", "DBSIZE") == ["True", str(len(waits_s) + 1)]
+    assert application.lost(pods.values()) == [0, 0, 0]
+    assert deployment.call("DBSIZE", "DEL orders:0:0") == [str(len(waits_s)), "1"]
+    assert application.lost(pods.values()) == [1, 1, 1], "the check notices a missing key"
+    assert "BACKUP_URL" in admin.exec("comity", "manual", "operating/kubernetes")
     report(examine(admin))
 
 
