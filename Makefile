@@ -109,7 +109,7 @@ test-processes-1: setup
 	$(SLOW) tests/integration
 
 test-processes-2: setup
-	$(SLOW) tests/attacks tests/chaos tests/power_cuts tests/releases tests/soak
+	$(SLOW) tests/attacks tests/chaos tests/image tests/power_cuts tests/releases tests/soak
 
 # A plain `.ci/run` uses these two, which leave out most mutants.
 test-unit-sample: setup
