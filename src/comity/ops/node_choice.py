@@ -135,7 +135,9 @@ def _examine(client: Any) -> tuple[Standing, str]:
 def _by_status(client: Any) -> tuple[Standing, str]:
     status = decode_status(client.execute_command("COMITY.STATUS"))
     standing = standing_of(status)
-    return standing, "" if standing == Standing.SERVES else status.quorum_lost or status.health
+    if standing == Standing.WAITS:
+        return standing, status.quorum_lost or status.health
+    return standing, "" if standing == Standing.SERVES else status.health
 
 
 def _by_routes(client: Any) -> tuple[Standing, str]:

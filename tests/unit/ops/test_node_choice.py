@@ -26,7 +26,11 @@ STATUSES = {
     "cut-off-leader": {"ready": True, "catalogue": {"version": 3}, "quorum_lost": "the quorum is lost"},
     "behind": UNREADY | {"health": "is catching up"},
     "old-copy": UNREADY
-    | {"health": "outdated", "availability": {"default": {"reads": False, "cause": "node"}}},
+    | {
+        "health": "outdated",
+        "quorum_lost": "lost",
+        "availability": {"default": {"reads": False, "cause": "node"}},
+    },
     "empty": {"ready": False, "health": "starting"},
 }
 FAILURES = {
