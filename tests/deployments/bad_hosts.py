@@ -73,7 +73,9 @@ class BadHost:
     def check_advice(self, done):
         """Check that a task has named the host and a step that helps, and no bare repetition."""
         text, step = done.stdout + done.stderr, HELPFUL_STEPS[self.state].format(node=self.node)
-        pattern = rf"node {self.node} on {re.escape(self.address)}\b(.|\n  )*{step}"
+        # A restore begins with the first host, and cannot tell at which end a link is cut.
+        is_founder = self.state == CUT_OFF and "--again" in done.args and self.node == 1
+        pattern = rf"node \d+ on {re.escape(self.others[0] if is_founder else self.address)}\b(.|\n  )*{step}"
         assert re.search(pattern, done.stderr or done.stdout), f"no advice: {done.args}: {text}"
         assert BARE_REPETITION not in text, f"useless advice: {done.args}: {text}"
 

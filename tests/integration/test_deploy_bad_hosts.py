@@ -4,7 +4,7 @@ import os
 import signal
 
 import pytest
-from tests.support.hosts import Hosts, can_run, wait_for_the_backup
+from tests.support.hosts import Hosts, can_run
 
 pytestmark = [
     pytest.mark.soak,
@@ -21,8 +21,8 @@ def test_practice_stop_and_start_finish_what_they_can(tmp_path):
 
         # The backup's own host returns with an old copy of its data.
         hosts.on(1, "systemctl stop comity && cp -a /var/lib/comity /root/old && systemctl start comity")
-        hosts.run("comity status --wait && comity cli SET later value")
-        wait_for_the_backup(hosts)
+        # A node announces its progress about once in each second with writes.
+        hosts.run("comity status --wait; for n in 1 2 3 4 5; do comity cli SET later $n; sleep 1; done")
         hosts.on(1, "systemctl stop comity comity-backup && mv /var/lib/comity /root/current")
         hosts.on(1, "mv /root/old /var/lib/comity")
         assert "node 1 on 10.0.0.1 is refused" in hosts.run("comity deploy start", fails=True)

@@ -75,12 +75,18 @@ def faults_in(deployment: Deployment, state: ClusterState | None) -> dict[Node, 
 
 
 def present_faults(deployment: Deployment) -> list[str]:
-    """Describe the faults at this moment. An unfinished installation or restore is expected to lack nodes."""
+    """Describe the faults at this moment. An unfinished installation or restore is expected to lack nodes,
+    and other tasks cannot repair them.
+    """
     with suppress(CommandError, OSError):
-        if (deployment.path / UNFINISHED_FILE).exists() or deployment.description.is_restoring:
+        if isinstance(state := deployment.cluster.current_state(), str):
             return []
-        if not isinstance(state := deployment.cluster.current_state(), str):
-            return [fault.describe(deployment, node) for node, fault in faults_in(deployment, state).items()]
+        is_forming = (deployment.path / UNFINISHED_FILE).exists() or deployment.description.is_restoring
+        return [
+            fault.describe(deployment, node)
+            for node, fault in faults_in(deployment, state).items()
+            if not is_forming or fault in (Fault.CUT_OFF, Fault.BEHIND)
+        ]
     return []
 
 
