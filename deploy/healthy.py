@@ -1,4 +1,4 @@
-"""Container health check: exit with 0 if the node's /readyz passes, otherwise print why and exit with 1.
+"""Container health check: exit with 0 if /readyz?caught-up passes, otherwise print why and exit with 1.
 
 The optional argument names a keyspace to check. The check needs no user, and imports only the standard
 library so that it starts quickly.
@@ -39,9 +39,9 @@ def main() -> str | None:
         return f"COMITY_ADMIN is {address!r}; the health check needs an admin port at host:port"
     # A listener on [::] also accepts IPv4, and a container may have no IPv6 loopback address.
     host = "127.0.0.1" if host in ("", "0.0.0.0", "[::]") else host.strip("[]")  # noqa: S104
-    query = "?" + urlencode({"keyspace": sys.argv[1]}) if sys.argv[1:] else ""
+    query = "&" + urlencode({"keyspace": sys.argv[1]}) if sys.argv[1:] else ""
     try:
-        status = probe(host, int(port), "/readyz" + query)
+        status = probe(host, int(port), "/readyz?caught-up" + query)
     except (OSError, http.client.HTTPException) as error:
         return f"the admin port {address} does not answer: {error}"
     return None if status == 200 else f"not ready (HTTP {status}); `comity status` gives the reason"

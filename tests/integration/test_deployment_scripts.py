@@ -61,7 +61,7 @@ class PlainAdminPort(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     def do_GET(self) -> None:
-        self.send_response(200 if self.path == "/readyz?keyspace=a%26b" else 503)
+        self.send_response(200 if self.path == "/readyz?caught-up&keyspace=a%26b" else 503)
         self.end_headers()
 
 

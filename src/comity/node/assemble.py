@@ -128,6 +128,7 @@ from comity.node.status.history.keeper import HistoryKeeper
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.local import LocalStatus
 from comity.node.status.readiness import Readiness
+from comity.node.status.startup_lag import StartupLag
 from comity.node.status.stranded_clients import StrandedClients
 from comity.node.status.trace_collector import TraceCollector
 from comity.node.storage.health import DiskHealth
@@ -450,6 +451,7 @@ class Components:
         self.readiness = Readiness(
             context, config, self.router, peers, self.access, self.clients, self.reconciler, self.stalls
         )
+        self.startup_lag = StartupLag(context, self.router, peers, self.reconciler)
         local = LocalStatus(
             context,
             config,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 
-from comity.observe.group_status import PeerProgress
+from comity.observe.group_status import GroupStatus, PeerProgress
+from comity.observe.status import Status
 from comity.ops.node_status import NodeStatus
 
 
@@ -26,3 +27,25 @@ def copy_counters(seen: Iterable[NodeStatus]) -> dict[str, int]:
     for name, counts in keys.items():  # Without a log, a replica advances by closing in on the fullest one.
         counters |= {f"{name} {node} keys": count - max(counts.values()) for node, count in counts.items()}
     return counters
+
+
+def replicas_behind(earlier: Mapping[int, Status], later: Mapping[int, Status]) -> list[tuple[int, str]]:
+    """Return the node and the group of each voter that has not applied what was committed `earlier`.
+
+    Both arguments are by node ID. Comparing two moments lets a replica pass under a steady load.
+    """
+    commits: dict[str, int] = defaultdict(int)
+    for _, name, replica in _voters(earlier):
+        commits[name] = max(commits[name], replica.commit or 0)
+    return [
+        (node, name)
+        for node, name, replica in _voters(later)
+        if replica.applied is not None and replica.applied < commits[name]
+    ]
+
+
+def _voters(statuses: Mapping[int, Status]) -> Iterator[tuple[int, str, GroupStatus]]:
+    for node, status in statuses.items():
+        for name, replica in status.groups.items():
+            if node in replica.membership.voters and name not in (status.elsewhere or ()):
+                yield node, name, replica

@@ -217,6 +217,12 @@ class KeyedCore(BaseCore):
     def merge_all_keys(self) -> None:
         """Put those writes into the stored keys at once, for a tool that has opened a stopped node."""
 
+    def has_caught_up_with(self, peer: NodeId) -> bool:
+        """Return whether this replica has the writes that a peer has reported since this one started. The
+        default suits a protocol whose quorums make up for a replica that is behind.
+        """
+        return True
+
     def unready_reason(self) -> str:
         """Return why this replica's own state keeps it from serving, as in "is catching up", or ""."""
         return ""

@@ -83,6 +83,7 @@ class TimerId(IntEnum):
     PROGRESS = auto()
     ACCEPTED_COPY = auto()
     CONTRADICTED = auto()
+    STARTUP_LAG = auto()
 
 
 class Timer:

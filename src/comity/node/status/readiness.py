@@ -143,10 +143,6 @@ class Readiness:
         found = [self._availability(self._shards_of(name))] if name else self.availability().values()
         return all(each.writes for each in found)
 
-    def has_caught_up(self) -> bool:
-        """Return whether no replica is catching up with a leader."""
-        return not any(each.leader and each.health() for each in self.router.replicas.values())
-
     def can_serve(self) -> bool:
         """Return whether this node can serve at least one shard of one keyspace."""
         return self._accepts_clients() and any(

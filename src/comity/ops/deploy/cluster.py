@@ -15,7 +15,7 @@ from comity.observe.deadline import ProgressDeadline
 from comity.observe.status import Status
 from comity.ops import admin_http
 from comity.ops.backup_control import EarlierWrites, backup_progress
-from comity.ops.copy_progress import copy_counters
+from comity.ops.copy_progress import copy_counters, replicas_behind
 from comity.ops.deploy.plan import Report, refuse
 from comity.ops.errors import CommandError
 from comity.ops.login import Login
@@ -155,6 +155,20 @@ class Cluster:
     def wait_until_settled(self, down: Collection[int] = (), watch: Callable[[], str] = str) -> None:
         """Wait until `unsettled` has nothing to report. See `wait` for `watch`."""
         self.wait(lambda: self.unsettled(down), watch)
+
+    def wait_until_caught_up(self, ignored: Collection[int], watch: Callable[[], str] = str) -> None:
+        """Wait until the other nodes' replicas keep up with their logs, which a settled one need not."""
+
+        def known() -> dict[int, Status]:
+            return {each.node: each.status for each in self.statuses() if each.status}
+
+        def pending() -> str:
+            earlier = known()
+            time.sleep(POLL_S)
+            behind = [each for each in replicas_behind(earlier, known()) if each[0] not in ignored]
+            return "; ".join(f"node {node} is catching up on {group!r}" for node, group in behind[:3])
+
+        self.wait(pending, watch)
 
     def verify(self, down: Collection[int] = (), watch: Callable[[], str] = str) -> None:
         """Wait until the cluster has settled, and a write and a read have worked through each node."""

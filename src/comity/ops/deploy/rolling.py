@@ -155,6 +155,7 @@ class Rollout:
     def _roll(self, node: Node, change: Change, is_needed: bool) -> None:
         cluster = self.deployment.cluster
         cluster.wait_until_settled(self.excused, lambda: failure_among(self.nodes))
+        cluster.wait_until_caught_up({*self.excused, node.id}, lambda: failure_among(self.nodes))
         if not is_needed:
             cluster.require_majority_without([node.id])
         change.prepare(node)

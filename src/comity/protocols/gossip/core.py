@@ -566,6 +566,11 @@ class GossipCore(RegisterCore):
 
     # -- introspection
 
+    def has_caught_up_with(self, peer: NodeId) -> bool:
+        """Return True once all writes of a report that the peer sent in this view are delivered here."""
+        known = self.membership.peers.get(peer)
+        return known is None or known.delivered_report is not None
+
     def unready_reason(self) -> str:
         if self.membership.ready or self.node not in self.metadata.view.nodes:
             return ""

@@ -37,7 +37,9 @@ def answer_probe(host: Host, request: Request) -> Response | None:
         case []:
             ready = host.readiness.can_serve()
         case [("caught-up", "" | "1" | "true")]:
-            ready = host.readiness.has_caught_up() and host.readiness.can_serve()
+            ready = host.startup_lag.probe(host.readiness.can_serve())
+        case [("caught-up", "" | "1" | "true"), ("keyspace", name)] if name:
+            ready = host.startup_lag.probe(host.readiness.can_serve_keyspace(name))
         case [("keyspace", name)] if name:
             ready = host.readiness.can_serve_keyspace(name)
         case [("writes", "" | "1" | "true")]:
