@@ -158,7 +158,7 @@ class World:
         if len(self.responding()) < len(self.all_nodes):
             raise CommandError("a node is down", 1)
 
-    wait_until_settled = verify
+    wait_until_settled = wait_until_caught_up = verify
 
     def require_majority_without(self, nodes) -> None:
         assert not self.blockers

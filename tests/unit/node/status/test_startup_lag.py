@@ -37,9 +37,9 @@ def wait_until_ready(cluster, *nodes, within_ms=30_000, meanwhile=lambda: None):
     raise AssertionError(f"not ready within {within_ms} ms")
 
 
-def assert_stay_ready(cluster, for_ms):
+def assert_stay_ready(cluster, for_ms, nodes=()):
     for _ in range(0, for_ms, 50):
-        assert all(passes(cluster, node) for node in cluster.hosts)
+        assert all(passes(cluster, node) for node in nodes or cluster.hosts)
         cluster.run(50)
 
 
@@ -89,7 +89,11 @@ def miss_writes(cluster, node, place, rng):
 @pytest.mark.parametrize("seed", range(2 * len(PLACES)))
 def test_any_other_node_may_stop_once_a_restarted_one_is_ready(seed):
     rng, place, by_snapshot = random.Random(seed), PLACES[seed // 2], seed % 2
-    bounds = NodeLimits(log_bytes=64 << 10, segment_bytes=32 << 10, backlog_bytes=0) if by_snapshot else None
+    bounds = (
+        NodeLimits(log_bytes=64 << 10, segment_bytes=32 << 10, backlog_bytes=1, retained_log_bytes=1)
+        if by_snapshot
+        else None
+    )
     creation = [] if place in ("default", "database") else [f"KEYSPACE CREATE k REPLICATION {place}"]
     cluster, node = started(NarrowCluster(bounds=bounds), *creation), rng.randint(1, 3)
     writer, connection = miss_writes(cluster, node, place, rng)
@@ -97,6 +101,9 @@ def test_any_other_node_may_stop_once_a_restarted_one_is_ready(seed):
 
     wait_until_ready(cluster, node, meanwhile=lambda: cluster.send(writer, connection, ("SET", "k:load", 1)))
 
+    if place in PLACES[:5]:
+        logs = cluster.hosts[node].router.log_replicas()
+        assert any(each.unobserved_through > 50 for each in logs) == by_snapshot
     if place not in ("quorum", "paxos"):  # Their quorums make up for what a replica lacks.
         held = [each.count_keys()[0] for each in cluster.hosts[node].router.replicas.values()]
         assert max(held) > 100
@@ -133,7 +140,9 @@ def test_statuses_show_a_replica_as_behind_until_it_has_the_log():
     def behind():
         earlier = decoded({node: host.status() for node, host in cluster.hosts.items()})
         cluster.run(500)
-        return replicas_behind(earlier, decoded({node: host.status() for node, host in cluster.hosts.items()}))
+        return replicas_behind(
+            earlier, decoded({node: host.status() for node, host in cluster.hosts.items()})
+        )
 
     cluster.run(2000)
     assert behind() == [(3, "k")]
@@ -167,9 +176,8 @@ def test_shard_without_its_other_replica_keeps_no_node_unready(mode):
     wait_until_ready(cluster, 1, 2, within_ms=15_000)
     assert_stay_ready(cluster, 2000)
     cluster.start(3)
+    assert_stay_ready(cluster, 8000, nodes=(1, 2))
     wait_until_ready(cluster, 3)
-    cluster.run(5000)
-    assert_stay_ready(cluster, 2000)
 
 
 @pytest.mark.slow
@@ -193,9 +201,13 @@ def test_later_migration_leaves_all_nodes_ready():
         assert cluster.call(1, ("SET", f"k:{number}", random.Random(number).randbytes(10_000))) == OK
     wait_until_ready(cluster, 1, 2, 3)
     cluster.shape(megabits=1, round_trip_ms=2)
-    cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "k", "REPLICATION", "chain", "REPLICAS", 3))
+    alter = "KEYSPACE ALTER k REPLICATION chain REPLICAS 3 NODES 1,2,3"
+    connection = cluster.connect(1)
+    cluster.send(1, connection, tuple(alter.split()))
     assert_stay_ready(cluster, 12_000)
-    assert any(each.uses_views for each in cluster.hosts[3].router.replicas.values())
+    assert cluster.received(1, connection) == OK
+    copies = [each for each in cluster.hosts[3].router.replicas.values() if each.uses_views]
+    assert [each.count_keys()[0] for each in copies] == [30]
 
 
 @pytest.mark.slow
@@ -203,7 +215,8 @@ def test_byzantine_replica_is_ready_only_with_the_blocks_that_it_has_missed():
     class Narrow(NarrowCluster, ByzantineCluster):
         pass
 
-    cluster = started(Narrow())
+    cluster = Narrow()
+    cluster.run(2000)
     cluster.kill(4)
     for number in range(20):
         assert cluster.order(f"SET vault:{number} {random.Random(number).randbytes(4000).hex()}") == OK
