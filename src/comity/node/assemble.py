@@ -451,7 +451,6 @@ class Components:
         self.readiness = Readiness(
             context, config, self.router, peers, self.access, self.clients, self.reconciler, self.stalls
         )
-        self.startup_lag = StartupLag(context, self.router, peers, self.reconciler)
         local = LocalStatus(
             context,
             config,
@@ -507,7 +506,9 @@ class Components:
             (self.history.tick, FullShardNotices(context, self.router, peers, self.disk).tick, stranded.tick),
         )
 
-    def _build_sentinel(self, locator: NodeLocator) -> PortRoles:
+    def _build_probes(self, locator: NodeLocator) -> PortRoles:
+        """Build what tells load balancers and Sentinel clients which node to use."""
+        self.startup_lag = StartupLag(self.context, self.router, self.peers, self.reconciler)
         self.sentinel_probes = probes = SentinelProbes(
             self.context, self.peers, self.readiness.can_serve_shard
         )
@@ -522,7 +523,7 @@ class Components:
         common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
         updates = CatalogueUpdates(*common, control, self.catalogue_lease)
-        roles = self._build_sentinel(locator)
+        roles = self._build_probes(locator)
         self.authenticator = Authenticator(
             self.context, self.clients, self.admission, self.access, control, not self.config.is_dormant
         )
