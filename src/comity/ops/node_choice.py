@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from comity.observe.status import Status, decode_status
+from comity.observe.status import Status, decode_status, reported_quorum_loss
 
 HEAD_START_S = 0.25
 PATIENCE_S = 2.0
@@ -136,7 +136,7 @@ def _by_status(client: Any) -> tuple[Standing, str]:
     status = decode_status(client.execute_command("COMITY.STATUS"))
     standing = standing_of(status)
     if standing == Standing.WAITS:
-        return standing, status.quorum_lost or status.health
+        return standing, reported_quorum_loss([status]) or status.health
     return standing, "" if standing == Standing.SERVES else status.health
 
 

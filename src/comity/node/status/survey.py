@@ -144,6 +144,12 @@ class Survey:
         # An error such as an expired certificate is the cause that the peers cannot name.
         return Absence(found.cause, f"{found.text}; from this machine: {error}") if error else found
 
+    def _is_silent_only_to(self, source: int, target: int) -> bool:
+        """Return whether a node has answered the asker, but not a peer. Dropped packets close no link."""
+        if target not in self.answers or source not in self.views:
+            return False
+        return self.views[source].absence_of(target) is not None
+
     def _find_broken_links(self) -> dict[int, Absence]:
         """Describe the missing links between running nodes, each under the node that lacks the most."""
         running = {
@@ -155,7 +161,8 @@ class Survey:
             (source, target)
             for source, status in self.answers.items()
             for target in running
-            if source in running and status.links.get(target) is False
+            if source in running
+            if status.links.get(target) is False or self._is_silent_only_to(source, target)
         }
         found = {}
         while broken:

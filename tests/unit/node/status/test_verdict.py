@@ -348,3 +348,14 @@ def test_serving_majority_on_other_directories_may_be_a_new_cluster(reports, rej
     reports[2].cluster["absences"] = {str(peer): {"cause": "lost-data", "text": "so"} for peer in rejected}
     change(reports[2], ready=False, health="no leader")
     assert [each.name for each in judge(reports).problems if each.remedy] == [name]
+
+
+@pytest.mark.slow
+def test_running_node_whose_packets_are_dropped_is_reported_as_unlinked():
+    cluster = started()
+    cluster.cut |= {(1, 3), (3, 1), (2, 3), (3, 2)}
+    for _ in range(8):
+        reports_of(cluster)
+        cluster.run(1000)
+    first = judge(reports_of(cluster)).problems[0]
+    assert (first.name, first.subject) == ("node-unlinked", "node 3")
