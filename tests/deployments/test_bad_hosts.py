@@ -5,12 +5,13 @@ from contextlib import contextmanager
 
 import pytest
 import typer
-from tests.deployments.bad_hosts import HUNG, OFF, REFUSED, REINSTALLED, STATES, BadHost
+from tests.deployments.bad_hosts import CUT_OFF, EMPTY, HUNG, OFF, REFUSED, REINSTALLED, STATES, BadHost
 from tests.deployments.life import ADDRESSES, Life
 from tests.deployments.machines import BACKUP, NODE
 from tests.deployments.truth import call, check_keys, running_backups
 
 from comity.cli.deploy_nodes import app
+from comity.ops.deploy.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 SERVERS, SPARE = ADDRESSES[:3], ADDRESSES[3]
@@ -122,3 +123,29 @@ def test_task_works_or_names_the_bad_host_and_a_step_that_helps(state, address, 
                 except AssertionError as error:
                     failures.append(str(error))
     assert not failures, "\n".join(failures)
+
+
+def test_stop_backs_up_the_writes_of_a_node_that_recovers_meanwhile(tmp_path, monkeypatch):
+    with cluster_with(CUT_OFF, SERVERS[2], tmp_path) as (life, bad):
+        wait, events = Cluster.wait_for_recovery_point, []
+
+        def wait_and_recover(cluster, *arguments, **options):
+            wait(cluster, *arguments, **options)
+            events.append("recovery point")
+            if len(events) == 2:  # The first one precedes the pause.
+                life.network.cut_off.discard(bad.address)
+                time.sleep(10)
+                call([bad.address], "SET", "key-2", "value")
+                events.append("write")
+
+        monkeypatch.setattr(Cluster, "wait_for_recovery_point", wait_and_recover)
+        life.task("stop")
+        assert events[-2:] == ["write", "recovery point"]
+
+
+def test_start_without_a_majority_does_not_end_with_advice_to_rebuild(tmp_path):
+    with cluster_with(EMPTY, SERVERS[1], tmp_path) as (life, _):
+        BadHost(life, SERVERS[2], EMPTY)
+        done = life.deploy(life.secrets, "start")
+        assert done.returncode == 1
+        assert "operating/disaster-recovery" in done.stderr

@@ -40,6 +40,10 @@ GATEWAY_TIMEOUT_S = 60.0
 ABSENCE_TIMEOUT_S = 60.0
 """How long a start waits for a node that is silent or cut off while the others serve."""
 _NO_BACKUP_HOST = "the backup's host cannot be reached, or lacks the service"
+_NO_QUORUM = (
+    "too few nodes run, so the cluster has no quorum, which rebuild and replace need too; if most nodes have "
+    "lost their data for good, see comity manual operating/disaster-recovery"
+)
 _SKIP_ADVICE = "to stop without the last writes in the backup, pass --skip-backup"
 
 
@@ -65,6 +69,10 @@ def plan_stop(deployment: Deployment, *, skips_backup: bool = False) -> Plan:
         _plan_last_recovery_point(plan, deployment, pause, lacks_nodes=bool(faults))
     elif deployment.backup_target():
         plan.warnings.append("no backup is running, so none gets the last writes")
+    # A faulty node may have rejected the pause, and could recover. It goes first, unless the quorum needs it.
+    for node in [each for each in servers if each in faults and 2 * len(faults) < len(deployment.nodes())]:
+        plan.add(f"stop {node}", partial(_stop, node, pause))
+        servers.remove(node)
     for host in backup_hosts:
         plan.add(f"stop the backup on {host}", partial(host.systemctl, "stop", BACKUP_SERVICE))
     for node in _managed_gateways(plan, deployment, "stop"):
@@ -122,7 +130,7 @@ class _Start:
         """Wait until a majority serves, and end its pause."""
         deployment, count = self._deployment, len(self._deployment.nodes())
         if 2 * len(self.servers) <= count and _state_with_majority(deployment) is None:
-            raise BlockedError("\n".join([*self.problems, "too few nodes run, so the cluster has no quorum"]))
+            raise BlockedError("\n".join([*self.problems, _NO_QUORUM]))
 
         def pending() -> str:
             if isinstance(state := self._cluster.current_state(), str):
@@ -198,13 +206,17 @@ class _WritePause:
     """Keeps writes waiting at some nodes. Each node needs it, because a follower writes to the log too."""
 
     def __init__(self, nodes: Sequence[Node], faulty: Collection[Node]) -> None:
-        """The `faulty` nodes may reject the pause, as they do writes."""
+        """The `faulty` nodes may reject the pause, as they do writes, until they recover."""
         self._nodes, self._faulty, self._paused = nodes, faulty, list[Node]()
+        self._rejecting = set[Node]()
+        self.has_gap = False
+        """Whether a node has recovered since `begin`, and so may have taken writes before it was paused."""
 
     def begin(self) -> None:
         """Pause the writes, and let those end that have begun."""
         self._paused = [*self._nodes]
         self.renew()
+        self.has_gap = False
         time.sleep(RUNNING_WRITES_S)
 
     def renew(self) -> str:
@@ -212,9 +224,12 @@ class _WritePause:
         errors = {node: _send(node, "CLIENT", "PAUSE", str(1000 * PAUSE_S), "WRITE") for node in self._paused}
         for node, error in errors.items():
             if error and node in self._faulty:
-                self.forget(node)
+                self._rejecting.add(node)
             elif error:
                 refuse(f"cannot pause the writes at {node}: {error}")
+            elif node in self._rejecting:
+                self._rejecting.remove(node)
+                self.has_gap = True
         return ""
 
     def forget(self, node: Node) -> None:
@@ -301,9 +316,12 @@ def _plan_last_recovery_point(
     def complete() -> None:
         deployment.cleanup.callback(pause.end)
         try:
-            pause.begin()
-            cluster.wait_for_recovery_point(pause.renew, cluster.timeout_s or BACKUP_TIMEOUT_S)
-            pause.renew()
+            while True:
+                pause.begin()
+                cluster.wait_for_recovery_point(pause.renew, cluster.timeout_s or BACKUP_TIMEOUT_S)
+                pause.renew()
+                if not pause.has_gap:
+                    break
             if (progress := backup_progress(cluster.url)) is None:
                 refuse("the backup has ended")
             if progress.warning and lacks_nodes:
