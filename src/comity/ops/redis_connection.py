@@ -18,6 +18,7 @@ from comity.ops.login import Login, current, login_in, parse_url_option, use
 from comity.ops.node_choice import Standing, rank_nodes
 from comity.parsing.urls import reject_bare_number
 from comity.security.redaction import redact_url
+from comity.system.containers import is_in_container
 from comity.version import TOOL_LIBRARY
 
 CONNECT_TIMEOUT_S = 2.0
@@ -243,6 +244,8 @@ def explain_error(error: Exception | str) -> str:
     """Return advice for a known connection or authentication error, or else the error's own message."""
     text = str(error)
     lowered = text.lower()
+    if _EXPIRED in lowered and is_in_container():
+        return "the server's certificate has expired; renew it as in `comity manual operating/kubernetes`"
     for sign, advice in _ADVICE.items():
         if sign in lowered:
             return advice
@@ -254,14 +257,14 @@ _WRONG_LOGIN = "wrong user name or password; run `comity login` again, or check 
 _TIMED_OUT = "the connection timed out; the machine may be down, or a firewall may block it"
 _HUNG = "the node does not answer; check its machine, and restart the node if it hangs"
 _NO_NODE_SERVES = "Start or reconnect the nodes that are missing; `comity doctor` has the steps for each."
+_EXPIRED = "certificate has expired"
 _ADVICE = {
     "wrongpass": _WRONG_LOGIN,
     "invalid username-password": _WRONG_LOGIN,
     "authentication required": LOGIN_REQUIRED,
     "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; start "
     "or reconnect the other nodes, or see `comity manual operating/disaster-recovery` if they are lost",
-    "certificate has expired": "the server's certificate has expired; run `comity deploy renew` or "
-    "`comity certs renew`",
+    _EXPIRED: "the server's certificate has expired; run `comity deploy renew` or `comity certs renew`",
     "certificate is not yet valid": "the server's certificate is not valid yet; check this machine's clock",
     "certificate is not valid for": "the server's certificate is for another address; use one that it names",
     "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",

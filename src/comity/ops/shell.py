@@ -170,10 +170,14 @@ def open_shell(url: str) -> Shell:
 
 def _open_among(addresses: list[str], database: int) -> Shell:
     shell, outage = open_best_node(addresses, Shell, HANDSHAKE_TIMEOUT_S)
+
+    def spare() -> list[str]:
+        return [] if outage else [each for each in addresses if each != shell.address]
+
+    shell.spare_addresses = spare()
     for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
         if reply.is_error:
             shell.close()
-            raise CommandError(f"cannot select database {database}: {reply.text.decode()}", 1)
-    shell.outage = outage
-    shell.spare_addresses = [] if outage else [each for each in addresses if each != shell.address]
+            raise CommandError(f"cannot select database {database}: {reply.text.decode()}{outage}", 1)
+    shell.outage, shell.spare_addresses = outage, spare()
     return shell

@@ -74,6 +74,13 @@ def test_failed_connection_is_explained_by_its_own_cause(error: str, advice: str
     assert advice in explain_error(OSError(error))
 
 
+def test_expired_certificate_in_a_container_is_not_left_to_deploy(monkeypatch) -> None:
+    monkeypatch.setenv("COMITY_CONTAINER", "true")
+    advice = explain_error(OSError("certificate verify failed: certificate has expired"))
+    assert "operating/kubernetes" in advice
+    assert "comity deploy" not in advice
+
+
 @pytest.mark.parametrize(
     ("asked", "members"), [((1,), [1, 2, 4]), ((3,), [1, 2, 3, 4]), ((3, 2), [1, 2, 4]), ((4,), [1, 2, 4])]
 )

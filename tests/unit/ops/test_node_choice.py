@@ -228,6 +228,14 @@ def test_shell_of_a_user_who_cannot_ask_moves_only_its_first_command(nodes):
     assert nodes.writes == ["serving:3"]
 
 
+def test_shell_selects_its_database_at_a_node_that_serves(nodes):
+    nodes.forbidden = {"COMITY.STATUS", "COMITY.ROUTES", "COMITY.BACKUP"}
+    opened = shell.open_shell(url("old-copy", "cut-off", "serving") + "/1")
+    assert (opened.address, opened.database) == ("serving:3", 1)
+    with pytest.raises(CommandError, match="cannot select database 1"):
+        shell.open_shell(url("old-copy", "cut-off") + "/1")
+
+
 def test_former_leader_is_not_asked_for_the_keyspaces(monkeypatch):
     members = [
         NodeStatus(node, state, STATUSES[state] | {"groups": {"default": {"leader": node}}})
