@@ -47,6 +47,22 @@ def test_removal_is_blocked_unless_enough_reachable_replicas_remain(
     assert bool(list(standing.removal_blockers([3]))) == refused
 
 
+@pytest.mark.parametrize(
+    ("reports", "refused"),
+    [({}, False), ({2: {"leader": 0}}, True), ({1: {"catching_up": {"2": "a snapshot"}}}, True)],
+    ids=["healthy", "cut off", "far behind"],
+)
+def test_linked_node_counts_only_if_it_follows(reports, refused) -> None:
+    group = {"protocol": "raft", "leader": 1, "members": {"voters": [1, 2, 3]}}
+    seen = {
+        node: NodeStatus(
+            node, "", {"groups": {"default": group | reports.get(node, {})}, "links": {"1": True}}
+        )
+        for node in (1, 2, 3)
+    }
+    assert bool(list(ClusterState(seen[1], seen, []).removal_blockers([3]))) == refused
+
+
 def test_members_of_a_replica_that_has_moved_away_are_ignored() -> None:
     """The shard has moved from node 1, which has therefore not seen node 1003 replace node 3."""
     groups = {

@@ -56,6 +56,15 @@ class ClusterState:
             return False
         return node == self.leader.node or seen.is_linked_to(self.leader.node)
 
+    def _holds(self, node: int, group: str) -> bool:
+        """Return whether a node's replica can stand in for another one. A node that is cut off may take its
+        links for working, but it loses its leader.
+        """
+        if not self.is_healthy(node) or self.responding[node].group("default").leader == 0:
+            return False
+        replicas = [each.group(group) for each in self.responding.values()]
+        return not any(str(node) in (each.catching_up or {}) for each in replicas)
+
     def removal_blockers(self, leaving: Collection[int], returning: Collection[int] = ()) -> Iterator[str]:
         """Yield a message for each replica group that would have too few working replicas without the
         `leaving` members, once the `returning` ones are back.
@@ -70,7 +79,9 @@ class ClusterState:
             promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
             absent = [
-                node for node in nodes if node in leaving or not (node in returning or self.is_healthy(node))
+                node
+                for node in nodes
+                if node in leaving or not (node in returning or self._holds(node, name))
             ]
             if promise is not None and len(absent) < promise.write_quorum and 2 * len(absent) < len(nodes):
                 continue  # Every acknowledged write keeps a copy, and the group keeps its majority.

@@ -143,8 +143,8 @@ def _check_cluster(state: ClusterState, lineage: list[int], addresses: list[str]
     if blockers := list(dict.fromkeys(state.removal_blockers(lineage))):
         _reject(
             f"the cluster still needs node {lineage[0]}: {'; '.join(blockers[:5])}. Start the nodes that "
-            "are down. If a keyspace has permanently lost its replicas, drop it and restore it from a "
-            "backup"
+            "are down; `comity status` has the step for any other. If a keyspace has permanently lost its "
+            "replicas, drop it and restore it from a backup"
         )
     if force:
         return
