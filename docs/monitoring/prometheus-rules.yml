@@ -26,7 +26,7 @@ groups:
         expr: "comity_ready == 0"
         for: 30s
         annotations:
-          summary: "A node is running but cannot serve every keyspace. A node that is starting or catching up needs only time. Otherwise, read `comity logs`."
+          summary: "A node is running but cannot serve every keyspace. A node that starts or catches up needs only time. Otherwise, check the network and `comity logs`."
       - alert: ComityKeyspaceUnserved
         expr: "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) unless on (keyspace) comity_served and on () up{job='comity'} == 0)"
         for: 15s

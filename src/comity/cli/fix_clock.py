@@ -59,7 +59,8 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
     for name, ahead_ms in sorted(found.items()):
         typer.echo(f"{name}: set back by {ahead_ms // 1000:,} s")
     if missing := [str(each.node) for each in seen if each.status is None]:
-        fail(COMMAND, f"node {', '.join(missing)} is unreachable; run this command again when it is back", 1)
+        steps = "follow the advice of `comity status`, and run this command again"
+        fail(COMMAND, f"node {', '.join(missing)} is unreachable; {steps}", 1)
     typer.echo("no log is ahead of the clocks")
 
 

@@ -201,6 +201,26 @@ def lead(
     """
     execute_or_exit("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
     typer.echo(f"transferring leadership of {name} to node {node}")
+    _warn_of_unready_leaders(name, node, url)
+
+
+def _warn_of_unready_leaders(name: str, target: int, url: str) -> None:
+    """A leader that lags behind the catalogue has not seen the request yet."""
+    from comity.formats.keyspace_names import keyspace_of_group
+    from comity.ops.node_status import NoNodeReachableError, query_members
+
+    try:
+        seen = query_members(url)
+    except NoNodeReachableError:
+        return
+    for each in seen:
+        led = {keyspace_of_group(group) for group, own in each.keyspaces.items() if own.role == "leader"}
+        if name in led and each.node != target and not each.is_ready:
+            typer.echo(
+                f"warning: node {each.node} is not ready, and may keep the lead until it is; "
+                "see `comity status`",
+                err=True,
+            )
 
 
 @app.command()

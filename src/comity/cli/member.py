@@ -388,14 +388,15 @@ def transfer(
         _leader(url, keyspace),
         {"action": "transfer", "node": node, "keyspace": keyspace},
         f"leadership was transferred to {target}",
+        advice="; see `comity status`, or choose another node",
     )
 
 
-def _send_change(leader: NodeStatus, body: dict[str, Any], success: str) -> None:
+def _send_change(leader: NodeStatus, body: dict[str, Any], success: str, advice: str = "") -> None:
     """Send a membership change to the leader's admin port, and print `success` once it is done."""
     status, error = _request_change(leader, body)
     if error:
-        fail("member", error, _exit_code(status))
+        fail("member", error + (advice if _exit_code(status) == 1 else ""), _exit_code(status))
     typer.echo(success)
 
 

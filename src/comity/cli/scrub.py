@@ -101,7 +101,7 @@ def _lines(result: ScrubResult) -> list[str]:
     if result.outcome == NOT_INTACT:
         return [*lines, f"not intact: {REMEDY}"]
     if result.outcome == INCOMPLETE:
-        return [*lines, "incomplete: no damage is known, but not all data was checked"]
+        return [*lines, "incomplete: no damage is known, but not all data was checked; see `comity status`"]
     if all(report.compares for report in now.nodes.values()):
         return [*lines, "intact: all checksums are correct, and the compared replicas agree"]
     return [*lines, "intact: all checksums are correct; comparison begins at `comity upgrade finalize`"]

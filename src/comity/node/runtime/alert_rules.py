@@ -535,7 +535,7 @@ RULES = (
     Rule(
         "node-not-ready",
         "A node is running but cannot serve every keyspace.",
-        "A node that is starting or catching up needs only time. Otherwise, read `comity logs`.",
+        "A node that starts or catches up needs only time. Otherwise, check the network and `comity logs`.",
         "comity_ready == 0",
         not_ready,
         30,
