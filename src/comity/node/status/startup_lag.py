@@ -72,8 +72,8 @@ class StartupLag:
         if self._watches is None:
             self._watches = {0: _Watch(now_ns)} if 0 in self.router.replicas else {}
             self._timer.set(now_ns)
-        if 0 in self._watches and self.router.default.leader and not self._has_passed:
-            return False  # The majority may have returned since the last tick.
+        if 0 in self._watches and not self._has_passed and self._sees_majority():
+            return False
         passes = can_serve and all(watch.is_excused(now_ns) for watch in self._watches.values())
         self._has_passed |= passes
         return passes
@@ -90,6 +90,12 @@ class StartupLag:
             watches = {n: watch for n, watch in watches.items() if not self._check(n, specs.get(n), watch)}
         self._watches = watches
         self._timer.set(now_ns + TICK_NS if watches else NEVER)
+
+    def _sees_majority(self) -> bool:
+        """Return whether the metadata group has a majority, even if this node cannot reach its leader."""
+        replica = self.router.default
+        voters = replica.core.members.voters
+        return bool(replica.leader) or 2 * sum(map(self.peers.is_in_service, voters)) > len(voters)
 
     def _specs(self) -> dict[int, GroupSpec]:
         return {spec.number: spec for spec in self.reconciler.metadata.catalogue.keyspaces.values()}

@@ -195,6 +195,23 @@ def test_node_that_starts_without_a_majority_serves_gossip_and_stays_ready_when_
 
 
 @pytest.mark.slow
+def test_gossip_keyspace_does_not_excuse_a_node_that_reaches_a_majority_but_not_the_leader():
+    cluster = started(Cluster(), "KEYSPACE CREATE k REPLICATION gossip")
+    leader = cluster.elect()
+    node = leader % 3 + 1
+    cluster.kill(node)
+    assert cluster.call(leader, ("SET", "missed", 1), within_ms=FAILOVER_MS) == OK
+    cluster.cut = {(node, leader), (leader, node)}
+    cluster.start(node)
+    for _ in range(15):
+        assert not passes(cluster, node)
+        cluster.run(1000)
+    assert passes(cluster, node, "")
+    cluster.cut = set()
+    wait_until_ready(cluster, node)
+
+
+@pytest.mark.slow
 def test_later_migration_leaves_all_nodes_ready():
     cluster = started(NarrowCluster(), "KEYSPACE CREATE k REPLICAS 1 NODES 1")
     for number in range(30):
