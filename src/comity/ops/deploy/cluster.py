@@ -10,7 +10,7 @@ from typing import Any
 import redis
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.node.groups.peers import names_lost_state
+from comity.observe.absence import names_lost_state
 from comity.observe.deadline import ProgressDeadline
 from comity.observe.status import Status
 from comity.ops import admin_http
