@@ -83,8 +83,8 @@ def evidence(scene):
 
 @row("alerts")
 def alerts(scene):
-    scene.works("alerts", "--silence", "slow-disk", "--for", "2h")
-    assert "slow-disk" in scene.run("alerts").stdout
+    scene.run("alerts", "--silence", "slow-disk", "--for", "2h")  # An active alert makes it exit with 1.
+    assert "slow-disk is silenced" in scene.run("alerts").stdout
 
 
 @row("shards, explain, member list")
