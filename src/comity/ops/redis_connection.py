@@ -177,7 +177,7 @@ def open_best_node(
         if each.standing <= Standing.UNKNOWN:
             return opened, ""
         states = "".join(f"\n  {address}: {causes[address]}" for address in sorted(causes))
-        return opened, f"\nNone of these nodes is ready:{states}\n{_NO_NODE_SERVES}"
+        return opened, f"\nNone of these nodes is ready:{states}\n{NO_NODE_SERVES}"
     raise CommandError(unreachable_message(addresses, *map(": ".join, causes.items())), 1)
 
 
@@ -256,7 +256,7 @@ LOGIN_REQUIRED = "authentication required; run `comity login HOST:PORT`, or set 
 _WRONG_LOGIN = "wrong user name or password; run `comity login` again, or check --url and COMITY_URL"
 _TIMED_OUT = "the connection timed out; the machine may be down, or a firewall may block it"
 _HUNG = "the node does not answer; check its machine, and restart the node if it hangs"
-_NO_NODE_SERVES = "Start or reconnect the nodes that are missing; `comity doctor` has the steps for each."
+NO_NODE_SERVES = "Start or reconnect the nodes that are missing; `comity doctor` has the steps for each."
 _EXPIRED = "certificate has expired"
 _ADVICE = {
     "wrongpass": _WRONG_LOGIN,

@@ -15,7 +15,7 @@ from comity.formats import phrases, resp
 from comity.formats.errors import ProtocolError
 from comity.ops.errors import CommandError
 from comity.ops.login import current
-from comity.ops.redis_connection import connect, database_in, open_best_node, resolve_url
+from comity.ops.redis_connection import NO_NODE_SERVES, connect, database_in, open_best_node, resolve_url
 from comity.ops.reply_text import Reply, read_reply
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -114,14 +114,17 @@ class Shell:
 
     def _first_reply(self, words: Sequence[bytes]) -> Reply:
         spare, self.spare_addresses = self.spare_addresses, []
+        listed = [self.address, *spare]
         while True:
             self.link.socket.sendall(resp.array([resp.bulk(word) for word in words]))
             reply = read_reply(self.link.stream)
-            if not (spare and is_rejection(reply)):
+            if len(listed) == 1 or not is_rejection(reply):
                 return reply
             try:
                 other = _open_among(spare, self.database)
-            except CommandError:
+            except CommandError:  # No node is left, or none can be opened.
+                nodes = ", ".join(sorted(listed))
+                self.outage = f"\nNone of these nodes serves: {nodes}\n{NO_NODE_SERVES}"
                 return reply
             self.close()
             self.address, self.link, spare = other.address, other.link, other.spare_addresses
@@ -174,10 +177,10 @@ def _open_among(addresses: list[str], database: int) -> Shell:
     def spare() -> list[str]:
         return [] if outage else [each for each in addresses if each != shell.address]
 
-    shell.spare_addresses = spare()
+    shell.outage, shell.spare_addresses = outage, spare()
     for reply in shell.run([b"SELECT", b"%d" % database]) if database else ():
         if reply.is_error:
             shell.close()
-            raise CommandError(f"cannot select database {database}: {reply.text.decode()}{outage}", 1)
-    shell.outage, shell.spare_addresses = outage, spare()
+            raise CommandError(f"cannot select database {database}: {reply.text.decode()}{shell.outage}", 1)
+    shell.spare_addresses = spare()
     return shell

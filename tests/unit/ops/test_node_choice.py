@@ -87,6 +87,11 @@ class Connection:
     def execute_command(self, *words):
         return self.nodes.reply(self.address, *words)
 
+    def opened(self):
+        if failure := FAILURES.get(self.address.partition(":")[0]):
+            raise failure
+        return self
+
     def ping(self):
         return self.execute_command("PING")
 
@@ -114,7 +119,7 @@ def nodes(monkeypatch):
     nodes = Nodes()
     for module in (redis_connection, shell, login):
         monkeypatch.setattr(module, "connect", nodes.connect)
-    monkeypatch.setattr(shell, "get_connection", lambda pool: pool)
+    monkeypatch.setattr(shell, "get_connection", Connection.opened)
     monkeypatch.setattr(shell, "socket_of", lambda connection: connection)
     monkeypatch.setattr("comity.ops.login._current", Login())
     monkeypatch.setattr(node_choice, "_last_choice", {})
@@ -234,6 +239,15 @@ def test_shell_selects_its_database_at_a_node_that_serves(nodes):
     assert (opened.address, opened.database) == ("serving:3", 1)
     with pytest.raises(CommandError, match="cannot select database 1"):
         shell.open_shell(url("old-copy", "cut-off") + "/1")
+
+
+@pytest.mark.parametrize("others", [("cut-off",), ("dead", "cut-off"), ("dead",)])
+def test_shell_of_a_user_who_cannot_ask_says_that_no_node_serves(nodes, others):
+    nodes.forbidden = {"COMITY.STATUS", "COMITY.ROUTES", "COMITY.BACKUP"}
+    opened = shell.open_shell(url("old-copy", *others))
+    assert typed(opened, "SET") == [REJECTION]
+    for part in ("old-copy:1", *others, "doctor"):
+        assert part in opened.outage
 
 
 def test_former_leader_is_not_asked_for_the_keyspaces(monkeypatch):
