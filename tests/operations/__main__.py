@@ -18,12 +18,14 @@ def main() -> int:
     parser.add_argument("--actions", type=int, default=100, help="the number of actions in each seed")
     parser.add_argument("--jobs", type=int, default=1, help="how many seeds run at once")
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, metavar="ACTION")
+    parser.add_argument("--without", nargs="+", choices=NAMES, default=(), metavar="ACTION")
     parser.add_argument("--keep-going", action="store_true", help="continue after a seed's first finding")
     options = parser.parse_args()
+    names = set(options.only) - set(options.without)
 
     def run_seed(seed: int) -> Run:
         home, began_s = Path(tempfile.mkdtemp(prefix=f"operator-{seed}-")), time.monotonic()
-        run = Run(seed, home, options.actions, options.only, options.keep_going)
+        run = Run(seed, home, options.actions, names, options.keep_going)
         run.execute()
         findings = run.world.findings
         verdict = f"FAILED, see {home}/actions.log" if findings else "passed"

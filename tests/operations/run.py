@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 
 from tests.operations.actions import WEIGHTS
+from tests.operations.actions.bad_nodes import BALLAST_DATABASE
 from tests.operations.actions.copies import SPARE_DATABASES, await_recovery_point
 from tests.operations.actions.health import check_last_verdicts
 from tests.operations.history import Entry, Finding, History
@@ -95,7 +96,7 @@ class Run:
         world.source.site.start()
         for name, values in SETTINGS.items():
             site.call("CONFIG", "SET", name, self._random.choice(values))
-        for database in SPARE_DATABASES:
+        for database in (*SPARE_DATABASES, BALLAST_DATABASE):
             site.call("CONFIG", "SET", f":db{database}:maxmemory", 0)
         for name, value in read_definitions(site).items():
             world.definitions[name] = History(name, {name: Entry(value)})

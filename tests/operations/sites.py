@@ -4,7 +4,8 @@ import itertools
 import shutil
 import signal
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -16,11 +17,14 @@ from tests.support.waiting import until
 from comity.chaos.cluster import serve_command
 from comity.chaos.network import Endpoint
 from comity.chaos.ports import free_ports
+from comity.learn.tour.tcp_proxy import PartitionProxy
 
 PATIENCE_S = 60.0
 TRANSIENT = ("TRYAGAIN", "LOADING", "CLUSTERDOWN", "INDETERMINATE", "READONLY", "NOTLEADER", "NOREPLICAS")
 SETTINGS = 'reserve_bytes = 0\nlog_format = "json"\n[bounds]\nlog_bytes = "4mb"\nsegment_bytes = "1mb"\n'
 """The log is small, so that nodes truncate it within a run."""
+SLOW_TRANSFERS = "retained_log_bytes = 100000\nbacklog_bytes = 1\ntransfer_rate_bytes = 200000\n"
+"""Further bounds, under which a node that has missed a few megabytes needs a snapshot, and ten seconds."""
 _PORTS_LOCK = threading.Lock()
 
 
@@ -60,16 +64,20 @@ class Node:
         """Held during a rotation, when it is unknown which key a start would need."""
         self.service: Service | None = None
 
+    @property
+    def is_rebuilt(self) -> bool:
+        return self.number != self.endpoint.node
+
     def start(self, *flags: str) -> None:
         site = self.site
-        members = [each.endpoint for each in site.nodes]
+        members = [site.advertised(each) for each in site.nodes]
         words = serve_command(self.endpoint, members, self.data, "rocksdb")[3:]
 
         def start(mishap):
             with self.key_lock:
                 self._key_at_start = self.key
                 key = ("--encryption-key", self.key) if self.key else ()
-            options = "--config", "node.toml", *key, *flags
+            options = "--config", site.settings, *key, *flags
             return Process(site.path.parent, self.name, [*words, *options], mishap, self.is_old)
 
         self.service = Service(Random(site.random.random()), start, self._on_exit, most_steps=25)
@@ -87,17 +95,38 @@ class Node:
 
 
 class Site:
-    """Nodes 1 to `count`, with their data in `path`. `report` receives each failure of a node."""
+    """Nodes 1 to `count`, with their data in `path`. `report` receives each failure of a node.
 
-    def __init__(self, path: Path, count: int, random: Random, report) -> None:
+    If it `has_weak_links`, its nodes connect through a proxy that can cut one off, and send snapshots slowly.
+    """
+
+    def __init__(self, path: Path, count: int, random: Random, report, has_weak_links=False) -> None:
         self.path, self.random, self.report = path, random, report
-        if not (settings := path.parent / "node.toml").exists():
-            settings.write_text(SETTINGS)
+        self.settings = path.with_suffix(".toml")
+        self.settings.write_text(SETTINGS + (SLOW_TRANSFERS if has_weak_links else ""))
         self.nodes = [Node(self, number + 1) for number in range(count)]
         self.founders = list(self.nodes)
         self.url = "redis://" + ",".join(each.endpoint.redis_address for each in self.nodes)
         self._turns = itertools.cycle(self.founders)
         self._idle: dict[Node, list[Link]] = defaultdict(list)
+        ports = {each.number: each.endpoint.peer_port for each in self.nodes}
+        self.proxy = PartitionProxy(ports) if has_weak_links else None
+        self.avoided: Node | None = None
+        """A node whose requests `send` gives to the others."""
+        self._senders: Counter[Node] = Counter()
+        self._lock = threading.Lock()
+
+    def advertised(self, node: Node) -> Endpoint:
+        """Return the addresses at which the others know a node."""
+        if self.proxy and node in self.founders:
+            return replace(node.endpoint, peer_port=self.proxy.port(node.endpoint.node))
+        return node.endpoint
+
+    def avoid(self, node: Node) -> None:
+        """Send nothing more to a node, and wait for its replies. A held request could run at any time."""
+        with self._lock:
+            self.avoided = node
+        until(f"{node.name} has answered", lambda: not self._senders[node], PATIENCE_S)
 
     def start(self) -> None:
         for node in self.nodes:
@@ -111,12 +140,26 @@ class Site:
                 node.service.stop()
             for link in self._idle.pop(node, ()):
                 link.close()
+        if self.proxy:
+            self.proxy.close()
+            self.proxy = None
         if not keeps_data:
             shutil.rmtree(self.path, ignore_errors=True)
 
     def send(self, database: int, commands, node: Node | None = None) -> list:
         """Send a pipeline once, by default to the next node. Errors that will last are returned as `str`."""
-        node = node or next(self._turns)
+        with self._lock:
+            while node in (None, self.avoided):
+                node = next(self._turns)
+            self._senders[node] += 1
+        try:
+            return self.send_to(node, database, commands)
+        finally:
+            with self._lock:
+                self._senders[node] -= 1
+
+    def send_to(self, node: Node, database: int, commands) -> list:
+        """Like `send`, but also to a node that is avoided."""
         try:
             try:
                 link = self._idle[node].pop()

@@ -14,6 +14,7 @@ from tests.operations.history import Entry, Finding, History, require_one_instan
 from tests.operations.processes import KILLED, Mishap, Process, Result, Service
 from tests.operations.reading import INDEX, read_definitions
 from tests.operations.sites import Refused, Site
+from tests.operations.spells import Spell, Witness, states_of
 from tests.support.waiting import until
 
 TYPES = (
@@ -43,7 +44,7 @@ class World:
         self.counts: Counter[str] = Counter()
         self.stopped = threading.Event()
         self.sites: list[Site] = []
-        self.primary = self.new_site("primary", 1 if seed % 3 else 3)
+        self.primary = self.new_site("primary", 1 if seed % 3 else 3, has_weak_links=seed % 6 == 3)
         self.is_encrypted, self.is_upgraded = seed % 2 == 0, seed % 4 > 1
         for node in self.primary.nodes:
             node.key, node.is_old = self.new_key() if self.is_encrypted else "", not self.is_upgraded
@@ -64,12 +65,15 @@ class World:
         self.backup: Service | None = None
         self.backup_since_s = 0.0
         self.standby = None
+        self.spell: Spell | None = None
+        self.states = states_of(seed, self.primary)
 
     def fork_random(self) -> Random:
         return Random(self.random.random())
 
-    def new_site(self, name: str, count: int = 1) -> Site:
-        site = Site(self.home / f"{name}{next(self.numbers)}", count, self.fork_random(), self.report)
+    def new_site(self, name: str, count: int = 1, has_weak_links: bool = False) -> Site:
+        path = self.home / f"{name}{next(self.numbers)}"
+        site = Site(path, count, self.fork_random(), self.report, has_weak_links)
         self.sites.append(site)
         return site
 
@@ -117,6 +121,10 @@ class World:
         Raise `Refused` if its error matches `refusals`. On a repetition, one that matches `done` is a
         success. A tool that fails must say so if it has changed what `observe` returns.
         """
+        with Witness(self.spell, words[0], self.counts) as witness:
+            return self._repeat(random, words, steps, refusals, done, observe, witness)
+
+    def _repeat(self, random: Random, words, steps, refusals, done, observe, witness: Witness) -> Result:
         mishap = Mishap.draw(random, steps) if random.random() < 0.25 else None
         for attempt in range(ATTEMPTS):
             before = observe()
@@ -130,6 +138,7 @@ class World:
                 raise Finding(f"{words[0]} failed without saying that it changed data: {result.text[-500:]}")
             if refusal := re.search(refusals, result.text):
                 raise Refused(refusal[0])
+            witness.on_failure(result.text)
             time.sleep(0.5 * (attempt + 1))
         raise Finding(f"{words[0]} still fails after {ATTEMPTS} attempts: {result.text[-600:]}")
 

@@ -5,7 +5,7 @@ needs for itself, and then acts and checks the result. It returns without yieldi
 Two actions overlap unless they need the same thing.
 """
 
-from tests.operations.actions import copies, definitions, destructive, health, nodes, standby
+from tests.operations.actions import bad_nodes, copies, definitions, destructive, health, nodes, standby
 
 WEIGHTS = {
     definitions.create_keyspace: 8,
@@ -33,5 +33,6 @@ WEIGHTS = {
     nodes.damage_file: 3,
     nodes.upgrade: 8,
     nodes.kill: 2,
+    bad_nodes.degrade: 2,
     health.check_verdict: 2,
 }

@@ -24,7 +24,7 @@ def _version_warnings(world) -> set[str]:
     return set() if world.is_upgraded or True in kinds else {"upgrade-unfinalized"}
 
 
-def _expect(world, *causes: tuple[str, str]) -> None:
+def expect_verdict(world, *causes: tuple[str, str]) -> None:
     """Wait until the verdict has these problems, by name and subject, and no others."""
     site = world.primary
     ignored = OF_THE_MACHINE | (CONSEQUENCES if causes else set())
@@ -61,20 +61,21 @@ def _expect(world, *causes: tuple[str, str]) -> None:
 def check_verdict(world, random):
     """Other actions may restart a node meanwhile, but they change neither members nor versions."""
     yield ("members", "upgrade", "damage")
-    _expect(world)
+    expect_verdict(world)
 
 
 def check_last_verdicts(world) -> None:
     """Compare at rest, and then with a node that is down, has lost its disk, or is left alone."""
-    _expect(world)
-    if len(world.primary.founders) == 1:
+    expect_verdict(world)
+    if len(world.primary.founders) == 1 or world.primary.proxy:  # A proxy hides that a port is closed.
         return
-    victim, other = world.random.sample(world.primary.founders, 2)
+    # On an empty directory, a rebuilt node would take its former ID.
+    victim, other = world.random.sample([each for each in world.primary.founders if not each.is_rebuilt], 2)
     victim.service.stop()
-    _expect(world, ("node-away", f"node {victim.number}"))
+    expect_verdict(world, ("node-away", f"node {victim.number}"))
     shutil.rmtree(victim.data)
     victim.start()
     lost = "node-lost-data", f"node {victim.number}"
-    _expect(world, lost)
+    expect_verdict(world, lost)
     other.service.stop()
-    _expect(world, lost, ("node-away", f"node {other.number}"), ("quorum-lost", "cluster"))
+    expect_verdict(world, lost, ("node-away", f"node {other.number}"), ("quorum-lost", "cluster"))

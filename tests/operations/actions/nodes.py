@@ -23,8 +23,8 @@ def _restart(world, random, node: Node) -> None:
 def kill(world, random):
     node, standby = random.choice(world.primary.founders), world.standby
     others = [world.backup, *((standby.follower, standby.site.nodes[0].service) if standby else ())]
-    service = random.choice([node.service, node.service, *others])
     yield ()
+    service = random.choice(others if world.primary.avoided else [node.service, node.service, *others])
     world.note(f"{service.process.log.name} is killed")
     service.restart()
     node.await_service()

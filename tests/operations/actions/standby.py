@@ -126,7 +126,7 @@ def promote(world, random):
         since_s = until("the standby reports its time", standby.as_of_s, retry_on=Unavailable, pause_s=0.2)
         if is_forced:
             standby.follower.stop()
-        if random.random() < 0.2:
+        if random.random() < 0.2 and not world.primary.avoided:
             world.note("all nodes of the primary are killed")
             for node in world.primary.founders:
                 node.service.restart()
