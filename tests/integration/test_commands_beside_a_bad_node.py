@@ -16,11 +16,7 @@ ROWS_AT_ONCE = 5
 CASES = [
     # Most of a state's time is spent waiting for the bad node, so CI runs the states side by side.
     pytest.param(STATES, 1, id="all-1"),
-    *(
-        pytest.param([state], number, id=f"{state}-{number}", marks=pytest.mark.soak)
-        for state in STATES
-        for number in (1, 2, 3)
-    ),
+    *(pytest.param(STATES, number, id=f"all-{number}", marks=pytest.mark.soak) for number in (2, 3)),
 ]
 
 

@@ -17,7 +17,7 @@ ADMIN = Login(False, "admin", "a-long-enough-test-password")
 STEPS = {
     DEAD: r"\bstart (it|the|that|node)",
     HUNG: r"\b(re)?start (it|the|that|node)|check the network",
-    CUT_OFF: r"check the network|reconnect",
+    CUT_OFF: r"check the network|open the peer ports|reconnect",
     REFUSED: r"comity (deploy )?rebuild",
     FAR_BEHIND: r"needs only time|\bwait\b|caught up",
 }
