@@ -18,7 +18,7 @@ TOOL_LIMIT_S = 40.0
 
 def states_of(seed: int, site: Site):
     """Return the states that a site can have, without end. Seeds begin with different ones."""
-    states = (CUT_OFF, FAR_BEHIND) if site.proxy else (DEAD, HUNG, REFUSED)
+    states = (CUT_OFF, FAR_BEHIND, DEAD) if site.proxy else (DEAD, HUNG, REFUSED)
     return itertools.islice(itertools.cycle(states), seed // 6 % len(states), None)
 
 

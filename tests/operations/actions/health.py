@@ -67,7 +67,7 @@ def check_verdict(world, random):
 def check_last_verdicts(world) -> None:
     """Compare at rest, and then with a node that is down, has lost its disk, or is left alone."""
     expect_verdict(world)
-    if len(world.primary.founders) == 1 or world.primary.proxy:  # A proxy hides that a port is closed.
+    if len(world.primary.founders) == 1:
         return
     # On an empty directory, a rebuilt node would take its former ID.
     victim, other = world.random.sample([each for each in world.primary.founders if not each.is_rebuilt], 2)

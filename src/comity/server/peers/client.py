@@ -100,6 +100,8 @@ class Outbound(asyncio.Protocol):
         self.writable.set()
         self.formats = UNANNOUNCED_FORMATS
         """The cluster format versions that the peer supports."""
+        self.has_heard_peer = False
+        """Whether the peer has sent a byte. A TCP proxy accepts connections even for a node that is down."""
         self._aborted = False
         self._parser = FrameParser(MAX_HANDSHAKE_BYTES)
         self._challenge: Challenge | None = None
@@ -115,6 +117,7 @@ class Outbound(asyncio.Protocol):
             self.transport.abort()  # The attempt was abandoned just as it succeeded.
             return
         tune_peer_socket(self.transport)
+        self.has_heard_peer = isinstance(transport, TlsTransport)
         tls = self.auth.tls
         if tls is not None and (rejection := tls.verify_node(self.transport, self.peer)):
             self._fail(rejection)
@@ -123,6 +126,7 @@ class Outbound(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process the peer's handshake messages. After the handshake, it sends only a rejection."""
+        self.has_heard_peer = True
         try:
             for frame in self._parser.feed(data):
                 self._on_frame(frame)
@@ -267,6 +271,8 @@ class PeerLink:
                     reason = await outbound.handshake
             except TimeoutError:
                 raise TimeoutError(f"{address} sent no handshake within {HANDSHAKE_TIMEOUT_S:g} s") from None
+            if reason and not outbound.has_heard_peer:
+                raise ConnectionResetError(f"{address} closed the connection without an answer")
             if reason:
                 raise HandshakeRejected(reason)
             self.transport = outbound.transport

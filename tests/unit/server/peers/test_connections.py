@@ -568,3 +568,24 @@ def test_a_node_that_waits_to_be_added_is_no_warning_but_a_wrong_key_is() -> Non
         assert levels(foreign) == {"warning"}
 
     run(body)
+
+
+@pytest.mark.parametrize("answer", [b"", b"\0"])
+def test_closed_connection_is_a_rejection_only_if_the_peer_has_sent_a_byte(answer: bytes) -> None:
+    """A TCP proxy accepts a connection for a dead node, and then closes it."""
+
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(MAX_HANDSHAKE_BYTES)
+        writer.write(answer)
+        writer.close()
+
+    async def body() -> None:
+        async with await asyncio.start_server(close, "127.0.0.1", 0) as proxy:
+            one = Node(1)
+            one.port.set_peers({2: f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"})
+            await async_until(lambda: one.logged)
+            one.port.set_peers({})
+        assert bool(one.peers.rejections) == bool(answer)
+        assert one.logged[0][0] == ("peer refused the link" if answer else "peer cannot be reached")
+
+    run(body)
