@@ -707,9 +707,11 @@ class Peers:
         return not default.core.leader and self._removal_reported_at_index > default.machine.applied
 
     def handshake_rejection_message(self) -> str:
-        """Return a message about a peer's recent rejection of this node's handshake, or about the loss of
-        this node's state, or "" if there is neither.
+        """Return a message about the loss of this node's state, or else about a peer's recent rejection of
+        its handshake, or "" if there is neither.
         """
+        if names_lost_state(self.own_state_loss_report, self.context.node):
+            return self.own_state_loss_report
         for peer in sorted(self._handshake_rejections):
             if reason := self.recent_rejection_by(peer):
                 return f"node {peer} rejected this node: {reason}"

@@ -359,3 +359,11 @@ def test_running_node_whose_packets_are_dropped_is_reported_as_unlinked():
         cluster.run(1000)
     first = judge(reports_of(cluster)).problems[0]
     assert (first.name, first.subject) == ("node-unlinked", "node 3")
+
+
+def test_another_rejection_does_not_hide_that_a_node_has_lost_its_data():
+    """Its `--members` may name a node that has since been rebuilt under another ID."""
+    peers = started().hosts[3].peers
+    peers.own_state_loss_report = f"node 2 rejected this node: node 3 {LOST_STATE}"
+    peers.on_handshake_rejected(1, "that address belongs to node 1001")
+    assert LOST_STATE in peers.handshake_rejection_message()
