@@ -9,12 +9,12 @@ from itertools import islice
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_COLLECTIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
-from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.auth.acl_log import Entry
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
 from comity.node.control.join_tokens import hash_token, new_token
 from comity.node.dispatch.local import (
     ADMIN_FLAGS,
@@ -27,6 +27,7 @@ from comity.node.dispatch.local import (
     subcommand,
 )
 from comity.node.search.service import prefixes_used_by
+from comity.replica import NEVER
 from comity.security import tokens, users
 from comity.security.names import commands_in_category
 from comity.security.rights import CHANNEL, COMMAND, DATABASE, KEY, Denial
@@ -323,11 +324,26 @@ class UserCommands(Commands):
         answer = resp.array([resp.bulk(tokens.issue(key, token)), resp.bulk(number.encode())])
 
         def edit(catalogue: Catalogue) -> Catalogue:
+            if catalogue.token_key == key:
+                return catalogue
             if catalogue.token_key:
                 raise KeyspaceError("another node created the token signing key at the same time; try again")
             return with_tokens(catalogue, key, catalogue.revoked)
 
-        return self._change_tokens(connection, edit, lambda catalogue: catalogue.token_key == key, answer)
+        leases_end_ns = NEVER
+
+        def holds(catalogue: Catalogue) -> bool:
+            """Return whether every node that admits users has the key. Later changes of users each put off
+            the controller's confirmation, so it is enough that the leases from before the key have expired.
+            """
+            nonlocal leases_end_ns
+            if catalogue.token_key != key:
+                return False
+            if catalogue.acl_enforced:
+                leases_end_ns = min(leases_end_ns, self.context.now_ns + LEASE_EXPIRY_WAIT_NS)
+            return not catalogue.users_changed or self.context.now_ns > leases_end_ns
+
+        return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_COLLECTIONS)
 
     def _revoke_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
         number, now_ms = printable(args[2]), self.context.wall_ms
@@ -345,7 +361,10 @@ class UserCommands(Commands):
                 catalogue, catalogue.token_key, {**kept, number: now_ms + tokens.MAX_LIFETIME_MS}
             )
 
-        return self._change_tokens(connection, edit, lambda catalogue: number in catalogue.revoked, resp.OK)
+        def holds(catalogue: Catalogue) -> bool:
+            return number in catalogue.revoked and not catalogue.users_changed
+
+        return self.updates.change(connection, edit, "the token", holds, since=WITH_COLLECTIONS)
 
     def _issue_join_token(self, connection: Connection, args: list[bytes]) -> bytes | None:
         node = integer_at_least(args[2], b"ERR invalid node ID", minimum=1)
@@ -362,19 +381,6 @@ class UserCommands(Commands):
 
         answer = resp.bulk(join_token.encode())
         return self.updates.change(connection, edit, "the join token", holds, answer, since=WITH_COLLECTIONS)
-
-    def _change_tokens(
-        self, connection: Connection, edit: Edit, applied: Callable[[Catalogue], bool], answer: bytes
-    ) -> bytes | None:
-        """Apply `edit`, and send `answer` once `applied` is true of the catalogue and no ACL change awaits
-        confirmation.
-        """
-
-        def holds(catalogue: Catalogue) -> bool:
-            """Return whether the change of tokens has taken effect in this catalogue."""
-            return applied(catalogue) and not catalogue.users_changed
-
-        return self.updates.change(connection, edit, "the token", holds, answer, since=WITH_COLLECTIONS)
 
 
 def _has_admin(found: dict[bytes, bytes]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 from comity.node import NodeLimits
 
@@ -48,3 +49,28 @@ def test_change_that_was_not_committed_is_not_reported_as_stored() -> None:
     reply = cluster.call(leader, ("KEYSPACE", "ALTER", "carts", "CONSISTENCY", "eventual"), within_ms=4000)
     assert reply.startswith((b"-INDETERMINATE", b"-CLUSTERDOWN"))
     assert b"stored" not in reply
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_key", [False, True], ids=["first token", "later token"])
+def test_token_is_issued_while_users_keep_changing_beside_a_hung_node(has_key: bool) -> None:
+    cluster = settled_cluster(Cluster())
+    leader = cluster.elect()
+    follower, absent = sorted(cluster.hosts.keys() - {leader})
+    issue = ("COMITY.TOKEN", "ISSUE", "shop", 60)
+    assert cluster.call(leader, (*SET_USER, "resetpass", ">secret"), within_ms=3000) == b"+OK\r\n"
+    if has_key:
+        assert cluster.call(leader, issue, within_ms=3000).startswith(b"*2")
+    del cluster.hosts[absent]
+    connection = cluster.connect(follower)
+    for second in range(6):
+        cluster.send(leader, cluster.connect(leader), ("ACL", "SETUSER", f"user{second}"))
+        cluster.run(100)
+        if second == 0:
+            cluster.send(follower, connection, issue)
+        cluster.run(900)
+        if reply := cluster.received(follower, connection):
+            break
+    assert reply.startswith(b"*2"), reply
+    assert second >= 2, "the hung node's lease must expire first"
+    assert cluster.call(leader, ("AUTH", "shop", reply.split(b"\r\n")[2])) == b"+OK\r\n"
