@@ -126,13 +126,15 @@ class Scrubber:
         for group, replica in self._compared_replicas().items():
             reading = self._digests.readings.get(group)
             stored = None if reading is None else reading.stored
+            # An invitation alone is no work: it comes to nothing again and again while a voter hangs.
+            has_begun = reading is not None and reading.stage != "ready"
             shards.append(
                 ShardScrub(
                     group,
                     replica.name,
                     progress.verdicts.get(group),
                     progress.agreed_ms.get(group, 0),
-                    reading is not None or (group in self._requested_ns and bool(replica.leader)),
+                    has_begun or (group in self._requested_ns and bool(replica.leader)),
                     0 if stored is None else stored.keys_read,
                     0 if stored is None else stored.meta.keys,
                     self._digests.largest_keys.get(group, ()) if with_keys else (),

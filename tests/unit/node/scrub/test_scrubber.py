@@ -238,3 +238,15 @@ def test_flush_ends_a_comparison_whose_view_would_keep_the_disk_space(cluster, m
     cluster.call(1, ("FLUSHALL",))
     run_until(cluster.run, lambda: closed.count(2) >= 3, within_ms=1000)
     run_until(cluster.run, lambda: verdict_of(cluster) and verdict_of(cluster).outcome == "agreed")
+
+
+@pytest.mark.slow
+def test_invitations_that_a_hung_voter_ignores_are_no_running_scrub(cluster):
+    """`comity scrub` waits for as long as a node reports one."""
+    leader = cluster.elect()
+    del cluster.hosts[follower_of(cluster)]  # Its connections stay open.
+    cluster.scrub(leader)
+    assert verdict_of(cluster, leader).outcome == "incomplete"
+    for _ in range(40):
+        cluster.run(500)
+        assert not any(host.scrubber.status().is_running for host in cluster.hosts.values())
