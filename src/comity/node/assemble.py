@@ -95,7 +95,7 @@ from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.local import Replica
 from comity.node.groups.log.confirmations import Confirmations
 from comity.node.groups.log.waves import Waves
-from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handler, ignore
+from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
@@ -676,7 +676,6 @@ class Components:
         return {
             **self.scrubber.peer_handlers(),
             **self.repairs.peer_handlers(),
-            messages.KIND_ALIVE: ignore,
             messages.KIND_LARGE_REQUEST: decoding_handler(
                 messages.LargeRequest,
                 lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from comity.node.groups.log.catch_up import receiver_health
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -38,6 +39,8 @@ class NodeHeartbeats:
     peers: Peers
     neighbours: frozenset[int] | None = None
     """The nodes that share a group with this node. None means all nodes."""
+    behind: set[int] = field(default_factory=set)
+    """The peers whose last heartbeat said that their catalogue is behind."""
     _rounds: int = 0
     _deadline_ns: int = 0
     _last_round_ns: int = 0
@@ -64,11 +67,19 @@ class NodeHeartbeats:
         )
         self.neighbours = neighbours
 
-    def on_timer(self) -> None:
+    def on_heartbeat(self, peer: int, group: int, body: bytes | memoryview) -> None:
+        """Note whether the sender's catalogue is behind."""
+        if body:
+            self.behind.add(peer)
+        else:
+            self.behind.discard(peer)
+
+    def on_timer(self, has_catalogue: bool) -> None:
         """Send a round of heartbeats, and mark each peer as silent or recovered according to how many rounds
-        have passed without a message from it.
+        have passed without a message from it. `has_catalogue` is `MetadataGroup.ready`.
         """
-        now, peers = self.context.now_ns, self.peers
+        now, peers, metadata = self.context.now_ns, self.peers, self.router.default
+        is_behind = not has_catalogue or metadata.installing_snapshot or receiver_health(metadata)
         self._rounds += 1
         to_all = not self._rounds % NON_NEIGHBOUR_INTERVAL_ROUNDS
         for peer in peers.links:
@@ -78,7 +89,7 @@ class NodeHeartbeats:
                 since_ns, max_missed = self._last_full_round_ns, MAX_MISSED_ROUNDS_NON_NEIGHBOUR
             else:
                 continue
-            self.context.send(peer, 0, messages.KIND_ALIVE, b"")
+            self.context.send(peer, 0, messages.KIND_ALIVE, b"\x01" if is_behind else b"")
             received = peers.last_contact_ns.get(peer, -1) >= since_ns
             missed = self._missed_rounds[peer] = 0 if received else self._missed_rounds.get(peer, 0) + 1
             if peer in peers.up and peer not in peers.silent:

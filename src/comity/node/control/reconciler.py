@@ -319,7 +319,7 @@ class CatalogueReconciler:
         """Run the timers of all control components that are due."""
         now = self.context.now_ns
         if now >= self.heartbeats.deadline_ns:
-            self.heartbeats.on_timer()
+            self.heartbeats.on_timer(self.metadata.ready)
         if now >= self.migration_workers.deadline_ns:
             self.migration_workers.on_timer()
         if now >= self.memory_limits.deadline_ns:
@@ -719,6 +719,7 @@ class CatalogueReconciler:
         stable_peers = {
             node for node in self.peers.up if now - self.peers.connected_since_ns[node] > STABLE_PEER_NS
         }
+        stable_peers -= self.heartbeats.behind  # As a leader, it would miss the group's next views.
         for keyspace in (metadata.catalogue.keyspaces if full_check else metadata.unsettled_groups).values():
             group = self.router.replicas.get(keyspace.number)
             if group is not None and group.has_log and not group.uses_views:
@@ -734,8 +735,9 @@ class CatalogueReconciler:
                 announce_urgent_move(self.context, node, group.number, leader)
 
     def peer_handlers(self) -> dict[int, PeerHandler]:
-        """Return the handlers of the nodes' reports and of urgent moves, by kind of message."""
+        """Return the handlers of the nodes' heartbeats, reports and urgent moves, by kind of message."""
         return {
+            messages.KIND_ALIVE: self.heartbeats.on_heartbeat,
             messages.KIND_REPORT: decoding_handler(messages.NodeReport, self.controller.on_report),
             messages.KIND_URGENT_MOVE: self._on_urgent_move,
         }

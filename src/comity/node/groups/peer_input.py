@@ -26,10 +26,6 @@ def decoding_handler(
     return lambda peer, number, body: handler(peer, number, messages.decode(message_type, body))
 
 
-def ignore(peer: NodeId, number: int, body: bytes | memoryview) -> None:
-    """Ignore a message, such as a heartbeat. The arrival of its frame has already been recorded."""
-
-
 @dataclass(eq=False)
 class PeerInput:
     """The entry point through which an I/O driver passes frames from peers."""

@@ -121,3 +121,40 @@ def test_copy_that_never_finishes_does_not_pin_the_leader(copy, monkeypatch, tro
         copy.cluster.run(3000)
     assert copy.leads() == copy.preferred
     assert trouble == "dead" or not copy.has_copied()
+
+
+@pytest.mark.parametrize("cause", ["restart", "partition"])
+def test_preferred_leader_that_is_far_behind_on_the_metadata_group_leads_once_it_has_caught_up(cause):
+    bounds = NodeLimits(
+        snapshot_chunk_bytes=1100,
+        log_bytes=32_000,
+        retained_log_bytes=1000,
+        backlog_bytes=1,
+        transfer_rate_bytes=2500,
+    )
+    cluster = settled_cluster(Cluster(3, bounds=bounds))
+    good = cluster.elect()
+    behind = good % 3 + 1
+    for command in ("KEYSPACE CREATE k", f"KEYSPACE LEAD k {behind}"):
+        assert cluster.call(good, tuple(command.split()), within_ms=5000) == b"+OK\r\n"
+    shard = cluster.hosts[good].router.by_name[b"k"]
+    for key in range(50):  # A flush stores the catalogue.
+        assert cluster.call(good, ("SET", key, "x" * 1000), within_ms=5000) == b"+OK\r\n"
+    cluster.run(16_000)
+    assert shard.leader == behind
+    if cause == "restart":
+        cluster.kill(behind)
+    else:
+        cluster.cut = {pair for node in cluster.hosts for pair in ((node, behind), (behind, node))}
+    cluster.run(5000)
+    for key in range(100):
+        assert cluster.call(good, ("SET", key, "x" * 1000), within_ms=5000) == b"+OK\r\n"
+    cluster.run(15_000)
+    if cause == "restart":
+        cluster.start(behind)
+    cluster.cut = set()
+    cluster.run(20_000)
+    assert cluster.hosts[good].default.core.followers.progress[behind].transfer
+    assert shard.leader not in (0, behind)
+    cluster.run(40_000)
+    assert shard.leader == behind

@@ -54,7 +54,7 @@ PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING, KIND_BACKEND_TROUB
 KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
 KIND_ALIVE = 7
-"""An empty heartbeat. Any other message also counts as a heartbeat."""
+"""A heartbeat, as any other message is too. Its body is empty unless the sender's catalogue is behind."""
 REPLICATION_KINDS = frozenset({KIND_CORE, KIND_REPORT, KIND_ALIVE, *CONFIRMATION_KINDS})
 """The messages by which a node takes part in its groups. A withdrawn node sends none of them."""
 KIND_SCRIPT = 9
