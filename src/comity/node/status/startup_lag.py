@@ -11,7 +11,7 @@ is excused for as long as that lasts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.control.reconciler import CatalogueReconciler
@@ -59,11 +59,11 @@ class StartupLag:
     router: KeyRouter
     peers: Peers
     reconciler: CatalogueReconciler
-    _watches: dict[int, _Watch] | None = field(default=None, init=False)
-    """By group number, or None before the first probe."""
-    _has_passed: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
+        self._watches: dict[int, _Watch] | None = None
+        """By group number, or None before the first probe."""
+        self._has_passed = False
         self._timer = self.context.timers.register(TimerId.STARTUP_LAG, self._tick)
 
     def probe(self, can_serve: bool) -> bool:
