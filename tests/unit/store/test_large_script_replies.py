@@ -5,7 +5,8 @@ import math
 import pytest
 
 from comity.formats import resp
-from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, TOO_LARGE, Lua, Program, sha_of
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, MAX_RESULT_DEPTH, TOO_LARGE, Lua, Program, sha_of
+from comity.store.types.json.text_errors import MAX_DEPTH
 
 TEXT = b"""redis.setresp(3)
 local reply, count = redis.pcall('any'), 0
@@ -61,3 +62,65 @@ def test_large_result_is_copied_and_encoded_in_slices(monkeypatch, protocol, ele
     assert [count for count in encoded if count][:10] == [*range(100, 1001, 100)]
     assert returned(lambda: b"-ERR killed\r\n") == b"-ERR killed\r\n"
     assert lua.aborted
+
+
+def returned(text, reply=b"", limits=LONG_SCRIPT_LIMITS):
+    """Run a script whose commands all give `reply`. Return its interpreter and its own reply."""
+    lua, program = Lua(print, limits=limits), Program(sha_of(text), text)
+    lua.timeout_ms = 60_000
+    return lua, lua.run(program, [], [], lambda _: reply, lambda _: None, 2, lambda: b"")
+
+
+PASS_ON = b"return redis.call('any')"
+ENTRY = resp.array([resp.bulk(b"1-1"), resp.array([resp.bulk(b"field"), resp.bulk(b"value")])])
+SHAPES = {
+    "list": lambda count: resp.array([resp.bulk(b"a")] * count),
+    "integers": lambda count: resp.array([resp.integer(1)] * count),
+    "stream": lambda count: resp.array([ENTRY] * count),
+    "string": lambda count: resp.bulk(b"a" * count),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_script_can_return_the_largest_reply_that_a_command_may_give_it(monkeypatch, shape):
+    reply = SHAPES[shape](6000)
+    monkeypatch.setattr("comity.store.scripts.lua.MAX_RESULT_BYTES", len(reply))
+    assert returned(PASS_ON, reply)[1] == reply
+    lua, error = returned(PASS_ON, SHAPES[shape](6001))
+    assert error == b"-ERR the script's reply exceeds %d bytes\r\n" % len(reply)
+    assert lua.aborted
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [SHAPES["stream"](50_000), b"*1\r\n" * (MAX_DEPTH + 1) + b":1\r\n"],
+    ids=["long stream", "deepest JSON document"],
+)
+def test_script_can_return_a_reply_of_many_tables(reply):
+    assert returned(PASS_ON, reply)[1] == reply
+
+
+def test_result_nests_up_to_the_stated_depth():
+    nested = b"local all = 1 for _ = 1, %d do all = {all} end return all"
+    assert returned(nested % MAX_RESULT_DEPTH)[1] == b"*1\r\n" * MAX_RESULT_DEPTH + b":1\r\n"
+    lua, error = returned(nested % (MAX_RESULT_DEPTH + 1))
+    assert (error, lua.aborted) == (b"-ERR reached lua stack limit\r\n", True)
+
+
+def test_line_breaks_in_values_do_not_count_as_elements():
+    limits, value = LONG_SCRIPT_LIMITS._replace(reply_lines=20), resp.bulk(b"$1\r\na\r\n" * 50)
+    reply = resp.array([value] * 9 + [resp.null(2), resp.integer(1)])
+    assert returned(PASS_ON, reply, limits)[1] == reply
+    assert b"too many elements" in returned(PASS_ON, resp.array([value] * 11), limits)[1]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"local all = {} for _ = 1, 60 do all = {all, all} end return all",
+        b"return pcall(string.rep, 'ab', 2^20)",
+    ],
+)
+def test_result_or_string_that_outgrows_memory_lets_a_larger_interpreter_try(text):
+    lua, error = returned(text, limits=LONG_SCRIPT_LIMITS._replace(memory_bytes=1 << 20))
+    assert (error, lua.exceeded_size_limit) == (b"-%b\r\n" % TOO_LARGE, True)

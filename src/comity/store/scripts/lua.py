@@ -39,7 +39,7 @@ class LuaLimits(NamedTuple):
     reply_bytes: int
     """The size limit of a command reply passed to a script. As Lua tables it takes several times more."""
     reply_lines: int
-    """The line limit of a command reply passed to a script, since each element becomes a Lua object."""
+    """The limit on the elements of such a reply, since each becomes a Lua object. A string counts as two."""
     slice_work: int
     """The work after which a slice (a stretch of uninterrupted execution) ends, in Lua instructions. A
     command counts as 1,000.
@@ -67,7 +67,9 @@ FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow
 """The flags that a script or function may declare."""
 TOO_LARGE = b"ERR the script exceeded its memory limit and was aborted: nothing was done"
 MAX_RESULT_BYTES = 128 << 20
-"""The size limit of a script's own reply."""
+"""The size limit of a script's own reply in RESP."""
+MAX_RESULT_DEPTH = 150
+"""The most levels of tables in that reply. Encoding one takes four of Python's 1,000 stack frames."""
 SCRIPT_OVERHEAD_BYTES = 600
 """The memory that a cached script takes beyond its text, and again once it is compiled."""
 MAX_CACHED_SOURCE_BYTES = 4 << 20
@@ -80,8 +82,6 @@ MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
 """The most entries of a table that is passed to a script in one step, and of each part of a larger one."""
 RESULT_ELEMENTS_PER_SLICE = 10_000
 """A slice ends after this many elements of what a script returns, both in copying and in encoding them."""
-ELEMENT_OVERHEAD_BYTES = 16
-"""The overhead charged for each element of a script's reply, on top of its length."""
 
 Call = Callable[[list[bytes]], Reply]
 """Executes a command and returns its reply. It raises `ScriptError` to abort the script."""
@@ -271,6 +271,7 @@ class Lua:
             self._limits.slice_seconds,
             time.monotonic,
             RESULT_ELEMENTS_PER_SLICE,
+            MAX_RESULT_DEPTH,
         )
         self._save = runtime.execute(_VARIABLES, MAX_SAVED_VALUES)
 
@@ -443,7 +444,7 @@ class Lua:
                 return bytes(found)
             if ok:
                 self._reply_bytes_left, self._reply_elements = MAX_RESULT_BYTES, 0
-                return self._encode_result(found, protocol)
+                return self._encode_within_limit(found, protocol)
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
             error = self._error_reply(found, program.name)
@@ -574,12 +575,28 @@ class Lua:
             return (None, 0, *elements)
         if kind in b"+-":
             return reply[1:-2], kind == b"+"
-        if reply.count(b"\r\n") > self._limits.reply_lines:
+        if self._has_too_many_elements(reply):
             self.exceeded_size_limit = True
             return self._abort(b"ERR this reply has too many elements for a script")
         parsed = self._parse_reply(reply)
         converted = self._to_lua(tuple(parsed) if kind == b"~" else parsed)
         return (self._interruption[1:-2], _ABORTS) if self._interruption else converted
+
+    def _has_too_many_elements(self, reply: bytes) -> bool:
+        """Return whether a reply exceeds `reply_lines`, not counting the line breaks in its strings."""
+        if reply.count(b"\r\n") <= self._limits.reply_lines:
+            return False
+        lines_left, at, elements = self._limits.reply_lines, reply.index(b"\n") + 1, 0
+        while at < len(reply) and lines_left >= 0:
+            start, at = at, reply.index(b"\n", at) + 1
+            lines_left -= 1
+            if reply[start] in b"$=" and (size := int(reply[start + 1 : at])) >= 0:
+                at += size + 2
+                lines_left -= 1
+            elements += 1
+            if not elements % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
+                return True
+        return lines_left < 0
 
     def _parse_reply(self, reply: bytes) -> Any:
         """Parse the reply to a command, with a parser of its own.
@@ -633,16 +650,18 @@ class Lua:
 
     # -- replies
 
-    def _charge_reply(self, size: int) -> None:
-        """Count an element of `size` bytes towards the limit on a script's reply."""
-        self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + size
+    def _encode_within_limit(self, found: Any, protocol: int) -> bytes:
+        """Encode a value, and count its bytes towards the limit on a script's reply."""
+        bytes_left = self._reply_bytes_left  # The elements of a table are counted meanwhile, but only once.
+        encoded = self._encode_result(found, protocol)
+        self._reply_bytes_left = bytes_left - len(encoded)
         if self._reply_bytes_left < 0:
             self.aborted = True
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
+        return encoded
 
     def _encode_result(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
-        self._charge_reply(len(found) if isinstance(found, bytes) else 0)
         self._reply_elements += 1
         if not self._reply_elements % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
             self.aborted = True
@@ -671,13 +690,11 @@ class Lua:
         if isinstance(number := found[b"double"], int | float):
             return resp.double(float(number), protocol)
         if isinstance(text := found[b"big_number"], bytes):
-            self._charge_reply(len(text))
             digits = text.replace(b"\r", b" ").replace(b"\n", b" ")
             return replies.bulk(digits) if protocol == 2 else b"(%b\r\n" % digits
         if (held := found[b"verbatim_string"]) is not None and lua51.lua_type(held) == "table":
             kind, text = held[b"format"], held[_VERBATIM_TEXT]
             if isinstance(kind, bytes) and isinstance(text, bytes):
-                self._charge_reply(len(text))
                 return resp.verbatim(text, protocol, kind[:3].ljust(3))
         if (held := found[b"map"]) is not None and lua51.lua_type(held) == "table":
             count, body = self._encode_elements(chain.from_iterable(held.items()), protocol)
@@ -691,7 +708,7 @@ class Lua:
         """Return the number of values and their encoding. One join of very many would outlast a slice."""
         count, joined, parts = 0, [], []
         for value in values:
-            parts.append(self._encode_result(value, protocol))
+            parts.append(self._encode_within_limit(value, protocol))
             if len(parts) == RESULT_ELEMENTS_PER_SLICE:
                 joined.append(b"".join(parts))
                 count, parts = count + len(parts), []

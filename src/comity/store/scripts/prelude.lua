@@ -1,6 +1,6 @@
 -- The script sandbox. Takes Python callbacks, and returns functions that compile and run scripts and load libraries.
 local modules, command, call, sha1hex, log, numbers, instructions, kilobytes, end_slice, slice_work, slice_seconds,
-  monotonic, slice_elements = ...
+  monotonic, slice_elements, result_depth = ...
 local error, type, pairs, ipairs, select, tostring, tonumber = error, type, pairs, ipairs, select, tostring, tonumber
 local pcall, unpack, setmetatable, getmetatable, setfenv, loadstring = pcall, unpack, setmetatable, getmetatable, setfenv, loadstring
 local sethook, getinfo = debug.sethook, debug.getinfo
@@ -91,6 +91,11 @@ local function roomy()
   end
   return true
 end
+local function outgrow()  -- Abort the script, in a way that pcall cannot swallow.
+  verdict = TOO_LARGE.err
+  sethook(over, "", 1)
+  error(TOO_LARGE, 0)
+end
 local MOST_GIVEN = kilobytes * 512
 local function cross(...)  -- Call before passing values to Python. Returns their number.
   calls = calls + 1
@@ -112,11 +117,7 @@ local function cross(...)  -- Call before passing values to Python. Returns thei
     end
   end
   if size > 65536 then timely() end
-  if size > MOST_GIVEN or collectgarbage("count") > kilobytes and not roomy() then
-    verdict = TOO_LARGE.err
-    sethook(over, "", 1)
-    error(TOO_LARGE, 0)
-  end
+  if size > MOST_GIVEN or collectgarbage("count") > kilobytes and not roomy() then outgrow() end
   return count
 end
 
@@ -169,10 +170,7 @@ end
 strings.gfind = strings.gmatch
 strings.rep = function(text, times)
   if type(text) == "number" then text = tostring(text) end
-  if (#text) * times > 1024 * kilobytes then
-    hit_limit = true
-    error("resulting string too large", 2)
-  end
+  if (#text) * times > 1024 * kilobytes then outgrow() end
   return text == "" and "" or rep(text, times)
 end
 getmetatable("").__index = strings
@@ -415,21 +413,22 @@ end
 
 -- Copy a script's result without its metatables, so that none of its code runs after it has ended.
 local SPECIAL = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set", "source", "line"}
-local PARTS, DEPTH = 262144, 64
-local parts, copied
+local copied
 local function plain(held, depth)
   copied = copied + 1
   if copied % slice_elements == 0 then
+    if collectgarbage("count") > 2 * kilobytes then  -- A table is copied as often as it occurs.
+      collectgarbage()
+      if collectgarbage("count") > 2 * kilobytes then error(TOO_LARGE, 0) end
+    end
     local problem = end_slice()
     if problem then error({err = problem}, 0) end
   end
   if type(held) ~= "table" then return held end
-  parts = parts + 1
-  if parts > PARTS then
+  if depth > result_depth then
     hit_limit = true
-    error({err = "ERR the answer of the script has more than " .. PARTS .. " parts"}, 0)
+    error({err = "ERR reached lua stack limit"}, 0)
   end
-  if depth > DEPTH then error({err = "ERR reached lua stack limit"}, 0) end
   local copy, special = {}, false
   for _, name in ipairs(SPECIAL) do
     local value = rawget(held, name)
@@ -444,7 +443,6 @@ local function plain(held, depth)
   while true do
     local value = rawget(held, at)
     if value == nil then return copy end
-    parts = parts + 1
     copy[at] = plain(value, depth + 1)
     at = at + 1
   end
@@ -528,7 +526,7 @@ function run(script, place, milliseconds, named, ...)
   if place then  -- `rawset` can write to a library's globals.
     for name in next, place do rawset(place, name, nil) end
   end
-  env, parts, random = nil, 0, shared_random
+  env, random = nil, shared_random
   local encoded = false
   if type(found) == "table" then
     local last = ok and encode_array(found, 0, 1)
