@@ -6,6 +6,10 @@ INTEGERS = ["0", "1", "2", "3", "-1", "-2", "7", "10", "16", "33", "65", "255", 
 SMALL = [*INTEGERS, "1.5", "2.5", "-1.5", "0.1", "'2.7'", "' 3 '", "'0x10'", "'1e1'"]
 NUMBERS = [*SMALL, "-129", "65536", "2^31", "-2^31", "2^32+5", "-2^40-1", "1700000000123", "'1700000000123'"]
 FLOATS = [*NUMBERS, "1/0", "-1/0", "0/0", "1e300", "1/3", "2^53", "2^63", "1e-310"]
+WORDS = [
+    "31", "32", "-0", "0.5", "-0.5", "2^31-0.5", "2^32-1", "2^51-1", "2^51", "-2^51-1", "2^52+1", "-2^63",
+    "'9007199254740993'", "0xFFFFFF", "0xFF00", "0x811C9DC5", "0xEDB88320", "0x12345678", "-0x5A5A5A5B",
+]  # fmt: skip
 TEXTS = [
     "''", "'a'", "'hello world'", "'k1=10,k2=20'", r"'a\0b'", r"'\255\1\127/\n\"'", "'ERR bad'",
     "'-ERR bad'", "'-bad'", "'ff'", "12", "1.5", "string.rep('ab', 20)", r"'bad news\r\n'",
@@ -33,6 +37,7 @@ POOLS = {
     "i": SMALL,
     "n": NUMBERS,
     "d": FLOATS,
+    "u": [*FLOATS, *WORDS],
     "s": TEXTS,
     "a": ARRAYS,
     "t": TABLES,
@@ -56,8 +61,8 @@ SIGNATURES = {
     "": "assert:vs collectgarbage:g error:vi gcinfo: getmetatable:t ipairs:t load:f loadstring:ls next:ti "
     "pairs:t pcall:fvv rawequal:vv rawget:tv rawset:tiv select:ivv setmetatable:tt tonumber:vi "
     "tostring:d type:v unpack:aii xpcall:ff",
-    "bit.": "arshift:nn band:nnn bnot:n bor:nnn bswap:n bxor:nnn lshift:nn rol:nn ror:nn rshift:nn tobit:d "
-    "tohex:ni",
+    "bit.": "arshift:uu band:uuu bnot:u bor:uuu bswap:u bxor:uuu lshift:uu rol:uu ror:uu rshift:uu tobit:u "
+    "tohex:ui",
     "cjson.": "decode:j encode:v new: decode_invalid_numbers:b decode_max_depth:i encode_invalid_numbers:b "
     "encode_keep_buffer:b encode_max_depth:i encode_number_precision:i encode_sparse_array:bii",
     "cmsgpack.": "pack:vv unpack:m unpack_limit:mii unpack_one:mi",

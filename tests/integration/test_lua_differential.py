@@ -1,6 +1,7 @@
 """Generated calls of every Lua function return the same in comity as in Valkey. Needs valkey-server 9."""
 
 import random
+import re
 
 import pytest
 from tests.differential.lua_calls import FUNCTIONS, LIST_FUNCTIONS, generate, script_of
@@ -52,3 +53,24 @@ def test_calls_return_the_same(valkey, cluster, name):
         if found != expected and not (is_rejected and name.startswith(LENIENT)):
             differences.append(f"{body}: {found!r}, but {expected!r} in Valkey")
     assert not differences, "\n".join(differences[:5])
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *("bit.band()", "bit.bor(1, 2, {})", "bit.lshift(1)", "bit.bnot('x')", "bit.tohex(1, nil)"),
+        *("struct.pack()", "struct.pack('?')", "struct.pack('i33', 1)", "struct.pack('bxd', 1, 'x')"),
+        *("struct.pack('s')", "struct.size({})", "struct.unpack('i')", "struct.unpack('i', 'a')"),
+        *("struct.unpack('s', 'a')", "struct.unpack('c0', 'a')", "struct.unpack('b', 'a', 0)"),
+        *("struct.unpack('b', 'a', type)", "struct.unpack(('b'):rep(8000), ('a'):rep(8000))"),
+        *("cjson.decode('[[')", "cjson.decode({})", "cjson.encode({{type}})", "cjson.encode()"),
+        *("cmsgpack.unpack('\\145\\146')", "cmsgpack.unpack_one('\\193')", "cmsgpack.unpack_one('a', {})"),
+        *("cmsgpack.unpack_limit('\\193', 0)", "cmsgpack.pack()", "math.random({})"),
+    ],
+)
+def test_errors_of_libraries_name_the_function_and_the_line(valkey, cluster, call):
+    command = [b"EVAL", f"local function f()\n local found = {call}\n end\n f()".encode(), b"0"]
+    (expected,) = valkey.run([command])
+    assert b"user_script:2: " in expected
+    found = re.sub(rb"\w{40}, ", b"", cluster.call(1, tuple(command), within_ms=1000))  # The SHA-1.
+    assert found.decode() == expected.decode()

@@ -89,6 +89,7 @@ Call = Callable[[list[bytes]], Reply]
 _OUT_OF_MEMORY = replies.error(TOO_LARGE)
 _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
+_BIT = pkgutil.get_data(__package__, "bit.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
 _VARIABLES = pkgutil.get_data(__package__, "variables.lua")
 _ABORTS = 1
@@ -249,7 +250,8 @@ class Lua:
         )
         table = runtime.table_from
         given = {
-            b"bit": self._module(lua_libs.bit_library(self._is_exact)),
+            b"bit": runtime.compile(_BIT),
+            b"bit_operand": _guarded(partial(lua_libs.bit_operand, self._is_exact)),
             b"struct": self._module(lua_libs.struct_library(self._is_exact)),
             b"float": _guarded(partial(lua_libs.pack_msgpack_float, self._is_exact)),
             b"is_exact": _guarded(self._is_exact),

@@ -1,4 +1,4 @@
-"""Redis's Lua libraries `bit` and `struct`, and number conversions for cmsgpack.
+"""Redis's Lua library `struct`, and number conversions for `bit` and cmsgpack.
 
 Like Lua's C functions, these convert between strings and numbers, and ignore surplus arguments. For
 `is_exact`, see `Lua`.
@@ -10,9 +10,10 @@ import math
 import re
 import struct as packing
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial, reduce
-from typing import Any, NamedTuple
+from functools import lru_cache, partial
+from typing import Any, Literal, NamedTuple
+
+from lupa import lua51
 
 Library = dict[bytes, Callable[..., Any]]
 
@@ -25,73 +26,61 @@ _FORMAT = re.compile(rb"([<>=!bBhHlLiIfdsxcT ])(\d*)")
 _SIZES = {b"b": 1, b"h": 2, b"i": 4, b"l": 8, b"t": 8, b"f": 4, b"d": 8, b"x": 1, b"s": 0}
 MAX_INTEGER_BYTES = 32
 NATIVE_ALIGNMENT = 8
-MAX_PACKED_BYTES = 1 << 20
-"""The size limit of one `struct.pack` result."""
-MAX_FORMAT_BYTES = 4096
-"""The length limit of a `struct` format string."""
+MAX_FORMAT_BYTES = 1 << 16
+"""The length limit of a `struct` format, since a call cannot be interrupted. It also bounds the padding by
+which a packed string exceeds its arguments, so that the result fits below the hard memory limit.
+"""
+MAX_UNPACKED_VALUES = 7990
+"""Lua gives a C function 8,000 stack slots, for its arguments and results together."""
+MAX_CACHED_FORMATS, MAX_CACHED_FORMAT_BYTES = 128, 128
+"""How many parsed formats are kept, and the length of the longest."""
 
 
-def _number(value: Any) -> float:
-    if isinstance(value, int | float):
+class _CallError(Exception):
+    """A call is invalid. `position` counts the arguments from 1, and is 0 if no single one is at fault."""
+
+    def __init__(self, position: int, problem: str) -> None:
+        super().__init__(problem)
+        self.position = position
+
+
+_MISSING = object()
+"""Stands for an argument that was not given."""
+
+
+def _wrong_type(value: Any, position: int, expected: str) -> _CallError:
+    names = {object: "no value", type(None): "nil", bytes: "string"}
+    return _CallError(position, f"{expected} expected, got {names.get(type(value)) or lua51.lua_type(value)}")
+
+
+def _number(value: Any, position: int) -> float:
+    if isinstance(value, (int, float)):
         return value
-    if isinstance(value, bytes):
-        with suppress(ValueError):
-            return int(value)
-        with suppress(ValueError):
+    if not isinstance(value, bytes):
+        raise _wrong_type(value, position, "number")
+    try:
+        return int(value)
+    except ValueError:
+        try:
             return float.fromhex(value.decode()) if b"x" in value.lower() else float(value)
-    raise ValueError("number expected")
+        except ValueError:
+            raise _wrong_type(value, position, "number") from None
 
 
-def _text(value: Any) -> bytes:
+def _text(value: Any, position: int) -> bytes:
     if isinstance(value, bytes):
         return value
-    if isinstance(value, int | float):
+    if isinstance(value, (int, float)):
         return b"%.14g" % value
-    raise ValueError("string expected")
+    raise _wrong_type(value, position, "string")
 
 
-def _signed(number: int) -> int:
-    number %= WORD
-    return number - WORD if number >= WORD // 2 else number
-
-
-def _rotated(number: int, places: int) -> int:
-    return number << places % 32 | number >> 32 - places % 32
-
-
-def bit_library(is_exact: Callable[[], bool]) -> Library:
-    """Return the functions of `bit`."""
-
-    def word(value: Any) -> int:
-        number = _number(value)
-        if (isinstance(number, int) and abs(number) < 1 << 51) or not is_exact():
-            return int(number) % WORD
-        return int.from_bytes(packing.pack("<d", number + _ROUNDING_BIAS)[:4], "little")
-
-    def fixed(count: int, operation: Callable[..., int]) -> Callable[..., int]:
-        return lambda *values: _signed(operation(*map(word, values[:count])))
-
-    def variadic(operation: Callable[[int, int], int]) -> Callable[..., int]:
-        return lambda *values: _signed(reduce(operation, map(word, values)))
-
-    def hexadecimal(value: Any, digits: Any = 8, *_: Any) -> bytes:
-        count = _signed(word(digits))
-        return ((b"%08X" if count < 0 else b"%08x") % word(value))[8 - min(8, abs(count)) :]
-
-    return {
-        b"tobit": fixed(1, _signed),
-        b"bnot": fixed(1, int.__invert__),
-        b"band": variadic(int.__and__),
-        b"bor": variadic(int.__or__),
-        b"bxor": variadic(int.__xor__),
-        b"lshift": fixed(2, lambda number, places: number << places % 32),
-        b"rshift": fixed(2, lambda number, places: number >> places % 32),
-        b"arshift": fixed(2, lambda number, places: _signed(number) >> places % 32),
-        b"rol": fixed(2, _rotated),
-        b"ror": fixed(2, lambda number, places: _rotated(number, -places)),
-        b"bswap": fixed(1, lambda number: int.from_bytes(number.to_bytes(4, "little"), "big")),
-        b"tohex": hexadecimal,
-    }
+def bit_operand(is_exact: Callable[[], bool], value: Any) -> int:
+    """Convert an argument of `bit` to an unsigned word. `bit.lua` converts integers below 2^51 itself."""
+    number = _number(value, 1)
+    if not is_exact():
+        return int(number) % WORD
+    return int.from_bytes(packing.pack("<d", number + _ROUNDING_BIAS)[:4], "little")
 
 
 class _Field(NamedTuple):
@@ -100,38 +89,41 @@ class _Field(NamedTuple):
     code: bytes
     width: int
     """The size in bytes, or 0 if that depends on the data."""
-    is_little: bool
+    order: Literal["little", "big"]
     alignment: int
+    float_format: str
+    """The format for Python's `struct` if the item is a float, or else empty."""
 
     def padding(self, offset: int) -> int:
         mask = self.alignment - 1
         return (self.alignment - (offset & mask)) & mask
 
-    @property
-    def float_format(self) -> str:
-        return ("<" if self.is_little else ">") + self.code.decode()
 
-
-def _parse_struct_format(text: bytes, aligns: bool) -> list[_Field]:
+def _parse_struct_format(text: bytes, aligns: bool) -> tuple[_Field, ...]:
     if len(text) > MAX_FORMAT_BYTES:
-        raise ValueError("format string too long")
-    if _FORMAT.sub(b"", text):
-        raise ValueError("invalid format")
-    fields, is_little, max_alignment = [], True, 1
+        raise _CallError(1, "format string too long")
+    if unknown := _FORMAT.sub(b"", text):
+        raise _CallError(1, f"invalid format option '{chr(unknown[0])}'")
+    order: Literal["little", "big"] = "little"
+    fields, max_alignment = [], 1
     for code, digits in _FORMAT.findall(text):
         size = int(digits) if 0 < len(digits) < 8 else None
         if code in b"<>":
-            is_little = code == b"<"
+            order = "little" if code == b"<" else "big"
         elif code == b"!" and aligns:
             max_alignment = size or NATIVE_ALIGNMENT
         elif code == b"c":
-            fields.append(_Field(code, 1 if size is None else size, is_little, 1))
+            fields.append(_Field(code, 1 if size is None else size, order, 1, ""))
         elif code not in b"=! ":
             width = (size if code in b"iI" else None) or _SIZES[code.lower()]
             if width > MAX_INTEGER_BYTES:
-                raise ValueError(f"integral size is larger than the limit of {MAX_INTEGER_BYTES}")
-            fields.append(_Field(code, width, is_little, min(width or 1, max_alignment)))
-    return fields
+                raise _CallError(0, f"integral size {width} is larger than limit of {MAX_INTEGER_BYTES}")
+            float_format = ("<" if order == "little" else ">") + code.decode() if code in b"fd" else ""
+            fields.append(_Field(code, width, order, min(width or 1, max_alignment), float_format))
+    return tuple(fields)
+
+
+_parse_short_struct_format = lru_cache(MAX_CACHED_FORMATS)(_parse_struct_format)
 
 
 def _pack_float(layout: str, number: float) -> bytes:
@@ -141,48 +133,69 @@ def _pack_float(layout: str, number: float) -> bytes:
         return packing.pack(layout, math.copysign(math.inf, number))
 
 
-def _pack(fields: list[_Field], *values: Any) -> bytes:
-    made, given = bytearray(), iter(values)
+def _pack(fields: tuple[_Field, ...], *values: Any) -> bytes:
+    made, given, position = bytearray(), iter(values), 1
     for field in fields:
-        code, width, is_little, _ = field
-        made += bytes(field.padding(len(made)))
-        value = 0 if code == b"x" else next(given, None)
-        if code in b"fd":
-            made += _pack_float(field.float_format, _number(value))
+        code, width, order, alignment, float_format = field
+        if alignment > 1:
+            made += bytes(field.padding(len(made)))
+        value: Any = 0
+        if code != b"x":
+            value, position = next(given, None), position + 1
+        if float_format:
+            made += _pack_float(float_format, _number(value, position))
         elif code == b"s":
-            made += _text(value) + b"\0"
+            made += _text(value, position) + b"\0"
         elif code == b"c":
-            made += _text(value)[: width or None]
+            made += _text(value, position)[: width or None]
         else:
-            made += (int(_number(value)) % (1 << 8 * width)).to_bytes(width, "little" if is_little else "big")
-        if len(made) > MAX_PACKED_BYTES:
-            raise ValueError("result too large")
+            made += (int(_number(value, position)) % (1 << 8 * width)).to_bytes(width, order)
     return bytes(made)
 
 
-def _unpack(fields: list[_Field], packed: Any, start: Any = None, *_: Any) -> tuple[Any, ...]:
+def _take_size(found: list[Any]) -> int:
+    """Remove and return the last unpacked value, which is the size of a `c0`."""
+    try:
+        return int(_number(found.pop(), 0))
+    except (IndexError, _CallError):
+        raise _CallError(0, "format 'c0' needs a previous size") from None
+
+
+def _unpack(
+    fields: tuple[_Field, ...], packed: Any = _MISSING, start: Any = None, *surplus: Any
+) -> tuple[Any, ...]:
     found: list[Any] = []
-    data, at = _text(packed), 0 if start is None else int(_number(start)) - 1
+    data, at = _text(packed, 2), 0 if start is None else int(_number(start, 3)) - 1
     for field in fields:
-        code, width = field.code, field.width
-        at += field.padding(at)
-        if not width:
-            width = data.index(b"\0", at) - at + 1 if code == b"s" else int(_number(found.pop()))
+        code, width, order, alignment, float_format = field
+        if alignment > 1:
+            at += field.padding(at)
+        if at < 0:
+            raise _CallError(3, "offset must be 1 or greater")
+        if code == b"s":
+            width = data.find(b"\0", at) - at + 1
+            if width <= 0 and at <= len(data):
+                raise _CallError(0, "unfinished string in data")
+        elif not width:
+            width = _take_size(found)
         piece = data[at : at + width]
-        if len(piece) != width or at < 0:
-            raise ValueError("data string too short")
+        if len(piece) != width:
+            raise _CallError(2, "data string too short")
         at += width
-        if code in b"fd":
-            found += packing.unpack(field.float_format, piece)
-        elif code in b"sc":
-            found.append(piece[:-1] if code == b"s" else piece)
+        if float_format:
+            found += packing.unpack(float_format, piece)
+        elif code == b"s":
+            found.append(piece[:-1])
+        elif code == b"c":
+            found.append(piece)
         elif code != b"x":
-            whole = int.from_bytes(piece, "little" if field.is_little else "big", signed=code.islower())
-            found.append(float(whole))
+            found.append(float(int.from_bytes(piece, order, signed=code.islower())))
+    if len(found) + len(surplus) > MAX_UNPACKED_VALUES:
+        raise _CallError(0, "stack overflow (too many results)")
     return (*found, at + 1)
 
 
-def _size(is_exact: Callable[[], bool], fields: list[_Field], *_: Any) -> int:
+def _size(is_exact: Callable[[], bool], fields: tuple[_Field, ...], *_: Any) -> int:
     size = 0
     for field in fields:
         if field.code != b"c" or is_exact():
@@ -191,15 +204,28 @@ def _size(is_exact: Callable[[], bool], fields: list[_Field], *_: Any) -> int:
 
 
 def struct_library(is_exact: Callable[[], bool]) -> Library:
-    """Return the functions of `struct`."""
+    """Return the functions of `struct`. For an invalid call, they return None and the text of the error."""
 
-    def with_format(function: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda text, *values: function(_parse_struct_format(_text(text), is_exact()), *values)
+    def with_format(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(given: Any = _MISSING, *values: Any) -> Any:
+            try:
+                text = _text(given, 1)
+                is_short = len(text) <= MAX_CACHED_FORMAT_BYTES
+                parse = _parse_short_struct_format if is_short else _parse_struct_format
+                return function(parse(text, b"!" in text and is_exact()), *values)
+            except _CallError as error:
+                where = error.position
+                problem = f"bad argument #{where} to '{name}' ({error})" if where else str(error)
+            except (ValueError, OverflowError):
+                problem = f"bad argument to '{name}' (number out of range)"
+            return None, problem.encode("latin-1")
+
+        return call
 
     return {
-        b"pack": with_format(_pack),
-        b"unpack": with_format(_unpack),
-        b"size": with_format(partial(_size, is_exact)),
+        b"pack": with_format("pack", _pack),
+        b"unpack": with_format("unpack", _unpack),
+        b"size": with_format("size", partial(_size, is_exact)),
     }
 
 

@@ -8,9 +8,24 @@ local byte, char, format, gsub, sub, find = string.byte, string.char, string.for
 local rawget = rawget
 local function is_exact() return cross() and numbers.is_exact() end
 
+-- Raises an error at the line that has called the library. The library's own functions must not end in a tail
+-- call that may fail, which would hide where they were entered.
+local getinfo = debug.getinfo
+local OWN_SOURCE = getinfo(1, "S").source
+local function fail(problem)
+  local level, outermost = 1, 1
+  repeat
+    level = level + 1
+    local info = getinfo(level, "S")
+    local is_own = info and info.source == OWN_SOURCE
+    if is_own then outermost = level end
+  until not (is_own or info and info.what == "tail")
+  error(problem, outermost + 1)
+end
+
 -- Like Lua's C functions, these convert between strings and numbers.
 local function bad_argument(position, name, problem)
-  error(format("bad argument #%d to '%s' (%s)", position, name, problem), 4)
+  fail(format("bad argument #%d to '%s' (%s)", position, name, problem))
 end
 local function text_argument(value, name)
   if type(value) == "number" then return tostring(value) end
@@ -41,13 +56,13 @@ local function size_of(held)
   if entries == 0 then return nil end
   if settings.sparse_ratio > 0 and most_key > settings.sparse_ratio * entries and most_key > settings.safe_size then
     if settings.converts_sparse then return nil end
-    error("Cannot serialise table: excessively sparse array", 0)
+    fail("Cannot serialise table: excessively sparse array")
   end
   return most_key
 end
 local function number_text(held)
   if held ~= held or held == huge or held == -huge then
-    if not settings.encodes_invalid then error("Cannot serialise number: must not be NaN or Inf", 0) end
+    if not settings.encodes_invalid then fail("Cannot serialise number: must not be NaN or Inf") end
     if settings.encodes_invalid == "null" then return "null" end
     if held ~= held and is_exact() then return "nan" end
   end
@@ -61,7 +76,7 @@ local function encode(held, into, depth)
   elseif kind == "boolean" then into[#into + 1] = tostring(held)
   elseif held == null or held == nil then into[#into + 1] = "null"
   elseif kind == "table" then
-    if depth > settings.encode_depth then error("Cannot serialise, excessive depth (" .. depth .. ")", 0) end
+    if depth > settings.encode_depth then fail("Cannot serialise, excessive depth (" .. depth .. ")") end
     local size = size_of(held)
     into[#into + 1] = size and "[" or "{"
     if size then
@@ -73,7 +88,7 @@ local function encode(held, into, depth)
       local first = true
       for key, value in pairs(held) do
         if type(key) ~= "string" and type(key) ~= "number" then
-          error("Cannot serialise table: table key must be a number or string", 0)
+          fail("Cannot serialise table: table key must be a number or string")
         end
         if not first then into[#into + 1] = "," end
         first = false
@@ -83,7 +98,7 @@ local function encode(held, into, depth)
       end
     end
     into[#into + 1] = size and "]" or "}"
-  else error("Cannot serialise " .. kind .. ": type not supported", 0) end
+  else fail("Cannot serialise " .. kind .. ": type not supported") end
 end
 local letters = {b = "\b", f = "\f", n = "\n", r = "\r", t = "\t"}
 local function utf8(code)
@@ -94,7 +109,7 @@ local function utf8(code)
 end
 local function wrong(text, at, wanted)
   local found = at > #text and "T_END" or "invalid token"
-  error(format("Expected %s but found %s at character %d", wanted, found, at), 0)
+  fail(format("Expected %s but found %s at character %d", wanted, found, at))
 end
 local function decode_string(text, at)
   local parts, start = {}, at + 1
@@ -127,7 +142,7 @@ local function decode(text, at, depth)
   local letter = sub(text, at, at)
   if letter == '"' then return decode_string(text, at) end
   if letter == "{" or letter == "[" then
-    if depth > settings.decode_depth then error("Found too many nested data structures (" .. depth .. ")", 0) end
+    if depth > settings.decode_depth then fail("Found too many nested data structures (" .. depth .. ")") end
     local found, close, place = {}, letter == "{" and "}" or "]", 1
     at = skip(text, at + 1)
     if sub(text, at, at) == close then return found, at + 1 end
@@ -261,7 +276,7 @@ function cmsgpack.pack(...)
   return concat(into)
 end
 local function read_whole(text, at, bytes)
-  if at + bytes - 1 > #text then error("Missing bytes in input.", 0) end
+  if at + bytes - 1 > #text then fail("Missing bytes in input.") end
   if bytes <= 2 then
     local high, low = byte(text, at, at + bytes - 1)
     return low and high * 256 + low or high, at + bytes
@@ -274,12 +289,12 @@ local sizes = {[0xC4] = 1, [0xC5] = 2, [0xC6] = 4, [0xD9] = 1, [0xDA] = 2, [0xDB
 local NAN = tonumber("nan")
 local unpack_value
 local function read_string(text, at, size)
-  if at + size - 1 > #text then error("Missing bytes in input.", 0) end
+  if at + size - 1 > #text then fail("Missing bytes in input.") end
   return sub(text, at, at + size - 1), at + size
 end
 -- Reads an IEEE 754 number of 4 or 8 bytes, whose first 4 bytes end with `bits` bits of the fraction.
 local function read_float(text, at, bytes, bits)
-  if at + bytes - 1 > #text then error("Missing bytes in input.", 0) end
+  if at + bytes - 1 > #text then fail("Missing bytes in input.") end
   local a, b, c, d, e, f, g, h = byte(text, at, at + bytes - 1)
   local high, unit = ((a % 128 * 256 + b) * 256 + c) * 256 + d, 2 ^ bits
   local fraction, top = high % unit, 2 ^ 31 / unit - 1
@@ -293,7 +308,7 @@ local function read_float(text, at, bytes, bits)
 end
 local function read_table(text, at, size, keyed, depth)
   local length = #text
-  if depth > 1000 or size > length then error("Bad data format in input.", 0) end
+  if depth > 1000 or size > length then fail("Bad data format in input.") end
   local found = {}
   for place = 1, size do
     local key, code = place, byte(text, at)
@@ -312,12 +327,12 @@ local function read_table(text, at, size, keyed, depth)
   return found, at
 end
 function unpack_value(text, at, depth, code)  -- `code` is the byte at `at`.
-  if not code then error("Missing bytes in input.", 0) end
+  if not code then fail("Missing bytes in input.") end
   at = at + 1
   if code < 0x80 then return code, at end
   if code >= 0xA0 and code < 0xC0 then
     local stop = at + code - 0xA1
-    if stop > #text then error("Missing bytes in input.", 0) end
+    if stop > #text then fail("Missing bytes in input.") end
     return sub(text, at, stop), stop + 1
   end
   if code >= 0xE0 then return code - 256, at end
@@ -348,7 +363,7 @@ function unpack_value(text, at, depth, code)  -- `code` is the byte at `at`.
     size, at = read_whole(text, at, code % 2 == 0 and 2 or 4)
     return read_table(text, at, size, code >= 0xDE, depth)
   end
-  error("Bad data format in input.", 0)
+  fail("Bad data format in input.")
 end
 local function several(text, at, limit)
   local found, count_found = {}, 0
@@ -363,11 +378,17 @@ function cmsgpack.unpack(text)
   return unpack(found, 1, size)
 end
 function cmsgpack.unpack_limit(text, limit, offset)
+  text = text_argument(text, "unpack_limit")
   limit, offset = whole_argument(limit, 2, "unpack_limit"), whole_argument(offset or 0, 3, "unpack_limit")
-  if limit == 0 and offset == 0 and is_exact() then return cmsgpack.unpack(text) end
-  local found, size, at = several(text_argument(text, "unpack_limit"), offset + 1, limit)
+  local is_whole = limit == 0 and offset == 0 and is_exact()
+  local found, size, at = several(text, offset + 1, is_whole and huge or limit)
+  if is_whole then return unpack(found, 1, size) end
   return at, unpack(found, 1, size)
 end
-function cmsgpack.unpack_one(text, offset) return cmsgpack.unpack_limit(text, 1, offset) end
+function cmsgpack.unpack_one(text, offset)
+  text, offset = text_argument(text, "unpack_one"), whole_argument(offset or 0, 2, "unpack_one")
+  local found, size, at = several(text, offset + 1, 1)
+  return at, unpack(found, 1, size)
+end
 
 return cjson, cmsgpack, defaults, whole_argument

@@ -179,7 +179,7 @@ getmetatable("").__metatable = false
 local cjson, cmsgpack, defaults, whole_argument = modules(numbers, cross)
 local function accepted() end
 
--- bit and struct
+-- struct
 local function results(...)
   local found, problem = ...
   if found == nil and problem then error(problem, 3) end
@@ -356,7 +356,7 @@ end
 local server = readonly(redis)
 local world = {
   redis = server, server = server, cjson = readonly(cjson), cmsgpack = readonly(cmsgpack),
-  bit = readonly(module_of(numbers.bit)), struct = readonly(module_of(numbers.struct)),
+  bit = readonly(numbers.bit(numbers.bit_operand, cross)), struct = readonly(module_of(numbers.struct)),
   string = readonly(strings), table = readonly(tables), math = readonly(maths), coroutine = readonly(coroutines),
   os = readonly({clock = os.clock}),
   pairs = function(held)  -- Never expose the original table, which could be changed.
