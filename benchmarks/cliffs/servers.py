@@ -208,9 +208,17 @@ def sharded(program: Program, port: int) -> Iterator[Server]:
 
 @contextmanager
 def peer(
-    name: str, port: int, like: Server | None = None, *, settings: Sequence[object] = (), **environment: str
+    name: str,
+    port: int,
+    like: Server | None = None,
+    *,
+    settings: Sequence[object] = (),
+    program: Path | None = None,
+    **environment: str,
 ) -> Iterator[Server]:
-    """Run one of `PEERS`. If the cluster `like` has TLS, Valkey gets its certificate and a user."""
+    """Run one of `PEERS`, or another `program` with its options. If the cluster `like` has TLS, Valkey gets
+    its certificate and a user.
+    """
     with Server(name, [port]) as server:
         options: tuple[object, ...] = ("--port", port)
         if name == "valkey" and like and like.tls:
@@ -220,7 +228,8 @@ def peer(
                 *("--tls-cert-file", certificate, "--tls-key-file", certificate.with_suffix(".key")),
             )
         options = ("--bind", "127.0.0.1", "--dir", server.home, *options, *settings)
-        server.pids = [server.spawn(*PEERS[name], *options, **environment)]
+        usual_program, *durability = PEERS[name]
+        server.pids = [server.spawn(program or usual_program, *durability, *options, **environment)]
         wait_for(lambda: server.admin("PING"), name)
         if server.tls:
             _add_user(server)

@@ -17,6 +17,7 @@ PROGRAMS = [
     "aged --passing 1 --rounds 1 --rest-s 2",
     "changes --watchers 2 --writes 10 --sets 1000 --rounds 1",
     "cutover --keys 2000 --hold 1",
+    "every_command --keys 2 --seconds 0",
     "gossip_collections --requests 20 --rounds 1",
     "idle --seconds 2",
     "json_documents --rounds 1 --seconds 0.5",

@@ -90,6 +90,20 @@ def _choices(output: Any) -> Rows:
             yield [title, *changes, gains]
 
 
+def _commands(output: Any) -> Rows:
+    def ratio(row: Any) -> float:
+        return float(row["comity_us"] / row["peer_us"])
+
+    yield ["Kind", "CPU (µs)", "Times the peer's", "Highest multiple"]
+    for kind in dict.fromkeys(row["kind"] for row in output):
+        rows = [row for row in output if row["kind"] == kind]
+        costs = [row["comity_us"] for row in rows]
+        if compared := [row for row in rows if row["peer_us"]]:
+            yield [kind, costs, [*map(ratio, compared)], f"`{max(compared, key=ratio)['name']}`"]
+        else:
+            yield [kind, costs, "No peer", ""]
+
+
 def _failover(output: Any) -> Rows:
     killed = output["failover"]
     yield ["Failure", "How the other nodes notice", "Seconds"]
@@ -146,6 +160,7 @@ TABLES = {
     ),
     "nodes": Table("benchmarks.scale --only nodes-256", _FILE, _nodes),
     "choices": Table("benchmarks.scale --only choices --rounds 15", _FILE, _choices),
+    "commands": Table("benchmarks.every_command", _FILE, _commands),
     "failover": Table("benchmarks --only failover", _FOLDER, _failover),
     "sizing": Table(
         "benchmarks.sizing --keys 1250000 --value-bytes 4096 --default-settings "
