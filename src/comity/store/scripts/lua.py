@@ -82,6 +82,8 @@ MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
 """The most entries of a table that is passed to a script in one step, and of each part of a larger one."""
 RESULT_ELEMENTS_PER_SLICE = 10_000
 """A slice ends after this many elements of what a script returns, both in copying and in encoding them."""
+QUICK_PATTERN_STEPS = 30_000_000
+"""The most steps that a pattern may take at worst in Lua's own matcher, which cannot be interrupted."""
 
 Call = Callable[[list[bytes]], Reply]
 """Executes a command and returns its reply. It raises `ScriptError` to abort the script."""
@@ -91,6 +93,7 @@ _TOO_LONG = b"-ERR the script ran for too long"
 _MODULES = pkgutil.get_data(__package__, "modules.lua")
 _BIT = pkgutil.get_data(__package__, "bit.lua")
 _PRELUDE = pkgutil.get_data(__package__, "prelude.lua")
+_PATTERNS = pkgutil.get_data(__package__, "patterns.lua")
 _VARIABLES = pkgutil.get_data(__package__, "variables.lua")
 _ABORTS = 1
 """Follows the text of an error that the script cannot catch."""
@@ -257,6 +260,9 @@ class Lua:
             b"is_exact": _guarded(self._is_exact),
             b"long": _guarded(lua_libs.pack_int64),
             b"seed": self._seed(),
+            b"patterns": _PATTERNS,
+            b"quick_steps": QUICK_PATTERN_STEPS,
+            b"tail_call": _guarded(self._locate_tail_call),
         }
         self._compile, self._run, self._library, self._instantiate = runtime.execute(
             _PRELUDE,
@@ -276,6 +282,20 @@ class Lua:
             MAX_RESULT_DEPTH,
         )
         self._save = runtime.execute(_VARIABLES, MAX_SAVED_VALUES)
+
+    def _locate_tail_call(self, name: bytes) -> tuple[bytes, bool]:
+        """Return the place of `return name(...)` as the prefix of an error, and whether it calls a method.
+
+        Lua forgets the line of a tail call. So it is known only if the source has one such statement.
+        """
+        if self._call is _reject_call or self.program is None:
+            return b"", False
+        text = self.program.text
+        calls = list(re.finditer(rb"\breturn\b[^\n]{0,200}?(:?)\b%b *[({'\"]" % name, text))
+        if len(calls) != 1:
+            return b"", False
+        source = b"user_function" if self.program.is_function else b"user_script"
+        return b"%b:%d: " % (source, text.count(b"\n", 0, calls[0].end()) + 1), bool(calls[0][1])
 
     def _on_log(self, level: float, text: bytes) -> None:
         if self._call is _reject_call or self.overlay is None or not self.overlay.is_void:

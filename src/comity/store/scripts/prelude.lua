@@ -121,55 +121,70 @@ local function cross(...)  -- Call before passing values to Python. Returns thei
   return count
 end
 
--- Reject patterns that could backtrack for too long or recurse too deeply, since matching cannot be interrupted.
-local PATTERN, REPEATED = 2048, 32
-local function checked(text, pattern, plainly)
-  if type(text) ~= "string" or type(pattern) ~= "string" then return end
-  timely()
-  local slow = #text * #pattern > (plainly and 4e9 or 4e8)
-  if not plainly and not slow then
-    slow = #pattern > PATTERN
-    if not slow then
-      local plain, balanced = gsub(pattern, "%%b..", "")
-      plain = gsub(gsub(plain, "%%.", "x"), "%[.-%]", "x")
-      local _, all = gsub(plain, "[%*%+%-%?]", "")
-      local _, repeated = gsub(plain, "[%*%+%-].", "")  -- A repetition at the end of the pattern cannot backtrack.
-      local _, optional = gsub(plain, "%?", "")
-      repeated = repeated + balanced
-      if repeated > 0 and byte(pattern) ~= 94 then repeated = repeated + 1 end
-      local steps = 1
-      for at = 1, repeated do steps = steps * #text / at end
-      slow = steps > 1e8 or optional > 16 or all + balanced > REPEATED
-    end
+-- Wrappers call Lua's own functions through `pcall`, where their errors name neither a function nor a line.
+-- `reject` adds both, for the wrapper at `level`. Any other error has come from a callback, and passes unchanged.
+local LIBRARY_ERRORS = {"^bad argument #%d+ to '%?'", "^malformed pattern %(", "^invalid capture index$",
+  "^invalid pattern capture$", "^unfinished capture$", "^too many captures$", "^unbalanced pattern$",
+  "^missing '%[' after", "^invalid replacement value %(", "^invalid option '%%", "^invalid format %(",
+  "^invalid order function for sorting$", "^too many results to unpack$", "^cannot change a protected metatable$",
+  "^wrong number of arguments$"}
+local function reject(name, problem, level)
+  local is_own = false
+  for _, start in ipairs(LIBRARY_ERRORS) do is_own = is_own or type(problem) == "string" and find(problem, start) end
+  if not is_own then error(problem, 0) end
+  local called, caller = getinfo(level + 1, "n"), getinfo(level + 2, "Sl")
+  local where, is_method = "", called.namewhat == "method"
+  if caller and caller.what == "tail" then  -- Lua has dropped the caller's frame.
+    cross()
+    where, is_method = numbers.tail_call(name)
+  elseif caller and caller.currentline > 0 and caller.source ~= getinfo(1, "S").source then
+    where, name = caller.short_src .. ":" .. caller.currentline .. ": ", called.name or "?"
+  else
+    name = "?"
   end
-  if slow then
-    hit_limit = true
-    error("pattern is too complex for a string of this length", 3)
+  local _, _, position, why = find(problem, "^bad argument #(%d+) to '%?' (.*)")
+  if position then
+    position = position - (is_method and 1 or 0)
+    problem = position == 0 and format("calling '%s' on bad self", name) or format("bad argument #%d to '%s' %s", position, name, why)
   end
+  error((where or "") .. problem, 0)
 end
+local function checked(name, ok, ...)  -- Use as `select(1, checked(...))`, since a tail call drops the wrapper's frame.
+  if not ok then reject(name, (...), 2) end
+  return ...
+end
+
 local strings = {}
 for name, held in pairs(string) do strings[name] = held end
-for _, name in ipairs({"match", "gmatch", "gsub"}) do
-  local plain = string[name]
-  strings[name] = function(text, pattern, ...)
-    checked(text, pattern)
-    return plain(text, pattern, ...)
-  end
+local matchers  -- What `patterns.lua` returns. It is loaded when a script first uses a pattern.
+local function load_matchers()
+  matchers = loadstring(numbers.patterns, getinfo(1, "S").source)(timely, numbers.quick_steps)
+  return matchers
 end
-strings.find = function(text, pattern, from, plainly)
-  checked(text, pattern, plainly)
-  return find(text, pattern, from, plainly)
+for _, name in ipairs({"find", "match", "gsub"}) do
+  strings[name] = function(...) return select(1, checked(name, pcall((matchers or load_matchers())[name](...), ...))) end
 end
-for _, name in ipairs({"upper", "lower", "reverse", "sub", "format"}) do
-  local plain = string[name]
-  strings[name] = function(text, ...)
-    if type(text) == "string" and #text > 65536 then timely() end
-    return plain(text, ...)
-  end
+function strings.gmatch(...)
+  local gmatch = (matchers or load_matchers()).gmatch(...)
+  local step = checked("gmatch", pcall(gmatch, ...))
+  if gmatch == string.gmatch then return step end
+  return function() return select(1, checked("gmatch", pcall(step))) end
 end
 strings.gfind = strings.gmatch
-strings.rep = function(text, times)
+for _, name in ipairs({"upper", "lower", "reverse", "sub", "format"}) do
+  local plain = string[name]
+  strings[name] = function(...)
+    local text = ...
+    if type(text) == "string" and #text > 65536 then timely() end
+    local ok, found = pcall(plain, ...)
+    if not ok then reject(name, found, 1) end
+    return found
+  end
+end
+strings.rep = function(...)
+  local text, times = ...
   if type(text) == "number" then text = tostring(text) end
+  if type(text) ~= "string" or not tonumber(times) then checked("rep", pcall(rep, ...)) end
   if (#text) * times > 1024 * kilobytes then outgrow() end
   return text == "" and "" or rep(text, times)
 end
@@ -197,7 +212,7 @@ end
 -- redis
 local function failure(text)
   local found = {err = text}
-  for level = 2, 7 do  -- Find the nearest script frame that is not a tail call.
+  for level = 2, 16 do  -- Find the nearest script frame that is not a tail call.
     local info = getinfo(level, "Sl")
     if info and (info.source == "@user_script" or info.source == "@user_function") and info.currentline > 0 then
       found.source, found.line = info.source, info.currentline
@@ -315,7 +330,10 @@ local function yielded(ok, ...)
 end
 local resume = coroutine.resume
 coroutines.create = function(held) return coroutine.create(hooked(held)) end
-coroutines.resume = function(...) return resumed(resume(...)) end
+coroutines.resume = function(...)
+  if type((...)) ~= "thread" then checked("resume", pcall(resume, ...)) end
+  return resumed(resume(...))
+end
 coroutines.wrap = function(held)
   local thread = coroutine.create(hooked(held))
   return function(...) return yielded(resume(thread, ...)) end
@@ -332,7 +350,10 @@ local shared_random = seeded(numbers.seed)
 local random = shared_random
 local maths = {}
 for name, held in pairs(math) do maths[name] = held end
-function maths.randomseed(seed) random = seeded(whole_argument(seed, 1, "randomseed")) end
+function maths.randomseed(...)
+  if not tonumber((...)) then checked("randomseed", pcall(floor, ...)) end  -- It rejects the same arguments.
+  random = seeded(whole_argument(..., 1, "randomseed"))
+end
 function maths.random(...)
   local low = random.low * 0xECE66D + 0xB
   local high = (random.high * 0xECE66D + random.low * 0x5DE + floor(low / HALF)) % HALF
@@ -340,17 +361,24 @@ function maths.random(...)
   local fraction = (high * 128 + floor(random.low / 2 ^ 17)) % MAX_RANDOM / MAX_RANDOM
   local count, first, second = select("#", ...), ...
   if count == 0 then return fraction end
-  if count > 2 then error("wrong number of arguments", 2) end
+  if count > 2 then reject("random", "wrong number of arguments", 1) end
+  if not tonumber(first) or count == 2 and not tonumber(second) then checked("random", pcall(math.max, ...)) end
   local least, most = 1, whole_argument(first, 1, "random")
   if count == 2 then least, most = most, whole_argument(second, 2, "random") end
-  if least > most then error(format("bad argument #%d to 'random' (interval is empty)", count), 2) end
+  if least > most then reject("random", format("bad argument #%d to '?' (interval is empty)", count), 1) end
   return floor(fraction * (most - least + 1)) + least
 end
 
 local tables = {}
 for name, held in pairs(table) do tables[name] = held end
-tables.sort = function(held, before)  -- Always compare in Lua, so that the time limit can interrupt the sort.
-  return table.sort(held, before or function(one, other) return one < other end)
+local function ascending(one, other) return one < other end
+tables.sort = function(...)  -- Always compare in Lua, so that the time limit can interrupt the sort.
+  local held, before = ...
+  if type(held) ~= "table" then checked("sort", pcall(table.sort, ...)) end
+  local ok, problem = pcall(table.sort, held, before or ascending)
+  if ok then return end
+  if not before and type(problem) == "string" then problem = gsub(problem, '^%[string "<python>"%]:%d+: ', "") end
+  reject("sort", problem, 1)
 end
 
 local server = readonly(redis)
@@ -360,14 +388,15 @@ local world = {
   string = readonly(strings), table = readonly(tables), math = readonly(maths), coroutine = readonly(coroutines),
   os = readonly({clock = os.clock}),
   pairs = function(held)  -- Never expose the original table, which could be changed.
+    if type(held) == "table" then return pairs(held) end
     local below = originals[held]
-    if not below then return pairs(held) end
+    if not below then checked("pairs", pcall(pairs, held)) end
     return function(_, name) return next(below, name) end, held, nil
   end,
   assert = assert, error = error, ipairs = ipairs, next = next, pcall = pcall,
   xpcall = function(held, ...)  -- No hook interrupts the handler of an error that a hook has raised.
     local handler = ...
-    if type(handler) ~= "function" then return xpcall(held, ...) end
+    if type(handler) ~= "function" then return select(1, checked("xpcall", pcall(xpcall, held, ...))) end
     return xpcall(held, function(problem)
       if is_over then return problem end
       return handler(problem)
@@ -376,9 +405,12 @@ local world = {
   rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, tonumber = tonumber, tostring = tostring,
   type = type,
   unpack = function(held, from, to)
-    if not from and not to then return unpack(held) end
+    if type(held) ~= "table" or from and not tonumber(from) or to and not tonumber(to) then
+      checked("unpack", pcall(unpack, held, from or nil, to or nil))
+    end
+    if not from and not to and #held < 8000 then return unpack(held) end
     from, to = from or 1, to or #held
-    if to - from >= 8000 then error("too many results to unpack", 2) end
+    if to - from >= 8000 then reject("unpack", "too many results to unpack", 1) end
     return unpack(held, from, to)
   end,
   getmetatable = function(held) return type(held) ~= "userdata" and getmetatable(held) or nil end, _VERSION = _VERSION,
@@ -393,7 +425,9 @@ setmetatable(world, {__index = missing, __metatable = false})
 local nothing = readonly({})
 world.setmetatable = function(held, meta)
   if held == env then error("Attempt to modify a readonly table", 2) end
-  return setmetatable(held, meta)
+  local ok, problem = pcall(setmetatable, held, meta)
+  if not ok then reject("setmetatable", problem, 1) end
+  return held
 end
 
 world.loadstring = function(text, name)
@@ -403,6 +437,7 @@ world.loadstring = function(text, name)
 end
 world.load = function(held, name)
   if type(held) == "string" then return world.loadstring(held, name) end
+  if held == nil or type(held) == "number" or type(held) == "boolean" then checked("load", pcall(load, held)) end
   local parts = {}
   for part in function() return held() end do
     if part == "" then break end

@@ -98,11 +98,10 @@ def test_function_leaves_no_global_variable(client):
     "ending",
     [
         "return string.rep('x', 2 ^ 31)",
-        "return string.find(string.rep('a', 1000), string.rep('a*', 40) .. 'b')",
         "local row, rows = {}, {} for n = 1, 1000 do row[n] = n end "
         "for n = 1, 300 do rows[n] = row end return rows",
     ],
-    ids=["long string", "slow pattern", "large result"],
+    ids=["long string", "large result"],
 )
 def test_script_that_fails_at_a_limit_that_redis_lacks_has_no_effect(client, ending):
     assert evaluate(client, "redis.call('SET', 'k', 1) " + ending).startswith("ERR")

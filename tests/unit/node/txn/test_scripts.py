@@ -138,7 +138,7 @@ def test_script_replies_match_redis(cluster: Cluster, text: str, reply: bytes | 
 @pytest.mark.parametrize(
     "text",
     [
-        "return string.find('', string.rep('a*', 1000000))",
+        "return string.find('', string.rep('a*', 1000000) .. 'b')",
         "return select('#', unpack({}, -2^31, 2^31-1))",
         "return string.find(string.rep('(', 90000), '%b()')",
         "local s = string.rep('a', 400000) return string.find(s .. s, s .. 'b', 1, true)",
