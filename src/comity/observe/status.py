@@ -6,12 +6,11 @@ A field is None if the node's release does not report it, and its docstring name
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
-from comity.observe.absence import is_shut_out
 from comity.observe.availability import Availability
 from comity.observe.group_status import GroupStatus
 from comity.observe.integrity import IntegrityStatus
@@ -225,17 +224,3 @@ def reply_with_changes(reply: Reply, changes: Mapping[str, KeyspaceChange]) -> R
 def unready_reply(reply: Reply, health: str) -> Reply:
     """Return a reply in which the node is not ready."""
     return {**reply, "ready": False, "health": health}
-
-
-def reported_quorum_loss(statuses: Iterable[Status]) -> str:
-    """Return a voter's report that the quorum is lost, or "" if one of these nodes may still reach it.
-
-    A node that does not vote, such as a gateway, never reports the loss. One that is shut out cannot tell.
-    """
-    reports = [
-        status.quorum_lost or ""
-        for status in statuses
-        if not is_shut_out(status.health, status.node)
-        if not (voters := status.metadata.membership.voters) or status.node in voters or status.ready
-    ]
-    return reports[0] if reports and all(reports) else ""

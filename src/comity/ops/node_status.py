@@ -12,9 +12,10 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from comity.formats.keyspace_names import keyspace_of_group
+from comity.node.runtime.shut_out import reported_quorum_loss
 from comity.observe.cluster_view import decode_cluster
 from comity.observe.group_status import GroupStatus
-from comity.observe.status import Addresses, Status, decode_status, reported_quorum_loss
+from comity.observe.status import Addresses, Status, decode_status
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
 from comity.parsing.addresses import WILDCARD_HOSTS
 

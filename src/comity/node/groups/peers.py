@@ -28,7 +28,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
-from comity.observe.absence import names_lost_state
+from comity.node.runtime.shut_out import names_lost_state
 from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Codec, Contradiction, Member, NodeId

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from comity.node.groups.peers import Peers
-from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence, names_lost_state
+from comity.node.runtime.shut_out import names_lost_state
+from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence
 from comity.units import SECOND_NS
 
 FRESH_NS = 5 * SECOND_NS

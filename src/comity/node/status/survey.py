@@ -15,17 +15,10 @@ import msgspec
 
 from comity.node.runtime.alert_rules import AlertInput
 from comity.node.runtime.messages.core import NodeSample, sample_in
-from comity.observe.absence import (
-    AWAY,
-    LOST_DATA,
-    UNLINKED,
-    WITHOUT_DATA,
-    Absence,
-    is_shut_out,
-    names_lost_state,
-)
+from comity.node.runtime.shut_out import is_shut_out, names_lost_state, reported_quorum_loss
+from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, WITHOUT_DATA, Absence
 from comity.observe.cluster_view import ClusterView, decode_cluster
-from comity.observe.status import Status, decode_status, reported_quorum_loss
+from comity.observe.status import Status, decode_status
 
 Json = dict[str, Any]
 

@@ -7,11 +7,12 @@ from tests.support.verdicts import dashboard_verdict, reports_of
 
 from comity.cli.top import _node_rows
 from comity.node.runtime.errors import rejection_of
+from comity.node.runtime.shut_out import reported_quorum_loss
 from comity.node.status.cluster import STATUS_TTL_NS
 from comity.node.status.survey import Report
 from comity.node.status.verdict import DEGRADED, UNAVAILABLE, judge
 from comity.observe.cluster_view import decode_cluster
-from comity.observe.status import decode_status, reported_quorum_loss
+from comity.observe.status import decode_status
 from comity.replica import Done, RemoveMember
 from comity.units import MILLISECOND_NS
 
