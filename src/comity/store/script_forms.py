@@ -29,6 +29,8 @@ loads.
 """
 MAX_PREDICTED_REPLY_BYTES = 1 << 20
 """An upper bound on the encoded size of a predicted reply. A lower limit on replies needs the handlers."""
+MAX_PREDICTED_TTL = 1 << 40
+"""A TTL below this, in seconds or milliseconds, cannot overflow an expiry time."""
 
 Reply = bytes | int | tuple[bytes | int | None, ...]
 """An encoded reply, or one that is ready for Lua: an integer, False for null, `(value,)` for either of those

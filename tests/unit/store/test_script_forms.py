@@ -25,7 +25,8 @@ WITH_FORMS = [name.decode() for name, command in TABLE.items() if command.script
 USUAL = forms.parse(
     "SET key value; LREM key 1 element; ZADD key count member; ZRANGEBYSCORE key count count; "
     "LPOP key; RPOP key; XADD key * field value; "
-    "XADD key {MAXLEN} ~ count * field value; XTRIM key {MAXLEN} ~ count; SPOP key"
+    "XADD key {MAXLEN} ~ count * field value; XTRIM key {MAXLEN} ~ count; SPOP key; "
+    "EXPIRE key count; PEXPIRE key count"
 )
 """Forms that are too rare among all that a command's syntax allows."""
 SCRIPT = b"return {redis.pcall(unpack(ARGV))}"

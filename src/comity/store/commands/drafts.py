@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from comity.store.compat.arguments import recurring_integer
 from comity.store.compat.replies import ZERO
 from comity.store.script_forms import (
+    MAX_PREDICTED_TTL,
     UNCHANGED,
     Draft,
     Reply,
@@ -22,5 +24,13 @@ def _delete(draft: Draft, args: list[bytes]) -> Reply:
     return 1
 
 
+def _expire(draft: Draft, args: list[bytes]) -> Reply | None:
+    """Predict a TTL that keeps the key. The time stands still during a run, so the draft need not hold it."""
+    if len(args) == 3 and draft.content is not None and 0 < recurring_integer(args[2]) < MAX_PREDICTED_TTL:
+        return 1
+    return None
+
+
+EXPIRE = ScriptForm(_expire)
 EXISTS = ScriptForm(_exists)
 DEL = ScriptForm(_delete, unchanged_replies=(ZERO,))

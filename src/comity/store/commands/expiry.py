@@ -7,11 +7,13 @@ from functools import partial
 from comity.formats.resp import integer as number
 from comity.formats.versions import FIRST
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
+from comity.store.commands import drafts
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
 from comity.store.compat.expiry_times import CONDITIONS, TIME_FORMS, TimeForm, condition_met
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.engines.layout import EXPIRES_MS
 from comity.store.errors import CommandError
+from comity.store.script_forms import NO_FORM
 from comity.store.state.context import CommandContext
 from comity.store.types.strings.editing import set_expiry
 
@@ -70,7 +72,7 @@ COMMANDS = (
     *(command(
         f"{form.setter} key {form.argument} [NX|XX|GT|LT]", -3, "write fast removes", partial(_expire, form),
         "generic", since, f"Set a key's {form.noun}, in {form.unit}", key=ONE_KEY, access=UPDATE_ACCESS,
-        min_format=FIRST, event="expire",
+        min_format=FIRST, event="expire", script=drafts.EXPIRE if form.is_relative else NO_FORM,
     ) for form, since in zip(TIME_FORMS, ("1.0.0", "2.6.0", "1.2.0", "2.6.0"), strict=True)),
     *(command(
         f"{form.getter} key", 2, "readonly fast timed", partial(_ttl, form), "generic", since,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.store.compat.arguments import INTEGER_MAX, integer, recurring_integer
 from comity.store.script_forms import (
     MAX_DRAFT_BYTES,
+    MAX_PREDICTED_TTL,
     OK_STATUS,
     Commands,
     Draft,
@@ -12,7 +13,6 @@ from comity.store.script_forms import (
     ScriptForm,
 )
 
-_MAX_TTL = 1 << 40
 _TTL_OPTIONS = frozenset({b"EX", b"PX", b"ex", b"px"})
 
 
@@ -25,7 +25,7 @@ def _get(draft: Draft, args: list[bytes]) -> Reply | None:
 
 def _set(draft: Draft, args: list[bytes]) -> Reply | None:
     if len(args) == 3 or (
-        len(args) == 5 and args[3] in _TTL_OPTIONS and 0 < recurring_integer(args[4]) < _MAX_TTL
+        len(args) == 5 and args[3] in _TTL_OPTIONS and 0 < recurring_integer(args[4]) < MAX_PREDICTED_TTL
     ):
         draft.content = args[2]
         return OK_STATUS
