@@ -12,6 +12,7 @@ import pytest
 
 from comity.node.clients.accounting import Accounting
 from comity.node.clients.delivery import Delivery
+from comity.node.dispatch import direct as direct_dispatch
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.batched_read_server import BatchedReadServer
 from comity.node.dispatch.blocking.clients import BlockedClients
@@ -103,6 +104,7 @@ SHORTCUTS = {
         "crowd", DirectDispatch, "_submit_alike", lambda *call: len(call[5]) > 1
     ),
     "direct dispatch of CLIENT ONCE": Shortcut("crowd", DirectDispatch, "_submit_once", always),
+    "direct dispatch of a script": Shortcut("crowd", direct_dispatch, "skip_queue", always),
     "direct dispatch with an ACL denial": Shortcut(
         "crowd", Admission, "is_permitted", denies_set(has_tag=False)
     ),

@@ -30,6 +30,13 @@ def expect_plain_reply(connection: Connection) -> None:
         connection.is_plain, connection.runs_alone = True, False
 
 
+def skip_queue(connection: Connection, info: CommandInfo, now_ns: int, size: int) -> None:
+    """Record a command of `size` bytes that runs alone, as if it had just left the queue."""
+    connection.last_input_ns, connection.last_command, connection.has_waited = now_ns, info.label, False
+    connection.received_bytes += size
+    connection.queue_bytes, connection.is_plain, connection.runs_alone = size, False, True
+
+
 def may_skip_queueing(connection: Connection) -> bool:
     """Return whether a transaction would be this idle client's only state. If so, it becomes plain."""
     multi = connection.multi

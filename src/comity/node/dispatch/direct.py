@@ -3,7 +3,8 @@
 Most input is one keyed command from a client that has nothing outstanding and uses no feature that changes
 how it is dispatched or answered (see `Connection.is_plain`). Such commands are collected into lists of
 similar ones (see `_Alike`), and each list is checked, counted and submitted once. Only ACLs are checked per
-command. A whole small transaction goes the same way; see `txn.route.direct`.
+command. A whole small transaction goes the same way; see `txn.route.direct`. A script skips the queue too,
+and goes to the executor that `Dispatcher` would choose.
 
 This path never rejects a command and never makes one wait. It leaves every such decision to `Dispatcher`, by
 declining the command before it has changed anything.
@@ -20,8 +21,8 @@ from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.clients.own_traffic import note_request_id
-from comity.node.clients.plain import become_plain
-from comity.node.clients.request import ClientRequest
+from comity.node.clients.plain import become_plain, skip_queue
+from comity.node.clients.request import ClientRequest, Executor
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
 from comity.node.dispatch.reply_forecast import ReplyForecast, may_return_values
 from comity.node.groups.base import GroupHandle
@@ -55,7 +56,9 @@ class DirectDispatch:
         router: KeyRouter,
         forecast: ReplyForecast,
         submit_transactions: SubmitTransactions,
+        scripts: Executor,
     ) -> None:
+        self._scripts = scripts
         self._submit_transactions = submit_transactions
         self.forecast = forecast
         self.admission = admission
@@ -104,6 +107,8 @@ class DirectDispatch:
                 and self._admits(group, info, length, level, arrivals)
             ):
                 self._submit_alike(group, info, level, arrivals, declined)
+            elif info is not None and info.runs_script and info.min_args <= length <= info.max_args:
+                self._submit_scripts(info, arrivals, declined)
             elif info is not None and info.name == "client" and length > _ONCE_WORDS + 1:
                 self._submit_once(info, length - _ONCE_WORDS, requested, arrivals, declined)
             else:
@@ -169,6 +174,30 @@ class DirectDispatch:
         if sampler.countdown <= 0:
             sampler.sample(request)
         request.executor.submit(request)
+
+    def _submit_scripts(self, info: CommandInfo, arrivals: list[_Arrival], declined: Declined) -> None:
+        """Pass on the scripts that their users may run. Their executor routes, delays and rejects them."""
+        clients, context, tables = self.clients, self.context, self.router.tables
+        needs_queue = clients.outage.is_active or clients.watches_commands or context.memory.has_large_data
+        context.on_fast_path, now_ns, sampler = False, context.now_ns, clients.sampler
+        for connection, args, size in arrivals:
+            if (
+                needs_queue
+                or not tables[connection.database].exists
+                or (
+                    connection.login.needs_acl_check
+                    and not self.admission.is_permitted(connection, info, args)
+                )
+            ):
+                declined.append((connection.number, args))
+                continue
+            skip_queue(connection, info, now_ns, size)
+            request = ClientRequest(connection, self._scripts, info, LOG, "", [args], now_ns)
+            info.calls += 1
+            sampler.countdown -= 1
+            if sampler.countdown <= 0:
+                sampler.sample(request)
+            self._scripts.submit(request)
 
     def _submit_once(
         self, info: CommandInfo, length: int, requested: str, arrivals: list[_Arrival], declined: Declined

@@ -12,6 +12,7 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.request_memory import SMALL_BYTES
+from comity.store.scripts.lua import sha_of
 
 CLIENTS = 8
 KEYED = (
@@ -20,6 +21,14 @@ KEYED = (
     *("LPUSH {}l a b", "RPOP {}l", "LLEN {}l", "HSET {}h f v", "HGET {}h f", "HGETALL {}h", "DUMP {}"),
     *("CLIENT ONCE me {n} SET {} once", "client once me {n} incr {}", "CLIENT ONCE you {n} GET {}"),
     *("CLIENT ONCE me {n} DEL {} {}", "CLIENT ONCE me {n} MOVE {} 1", "CLIENT ONCE me {n} GET {} extra"),
+)
+LIMITER = "redis.call('INCR',KEYS[1])return(redis.call('PEXPIRE',KEYS[1],50))"
+SCRIPTS = (
+    f"EVAL {LIMITER} 1 {{}}",
+    f"evalsha {sha_of(LIMITER.encode()).decode()} 1 {{}}",
+    f"EVAL_RO {LIMITER} 1 {{}}",
+    "EVAL return(redis.call('MGET',unpack(KEYS))) 2 {} {}",
+    *("EVAL return(1) 2 {}", "EVAL return(1)", "EVALSHA missing 0", "FCALL missing 0"),
 )
 RARE = (
     *(
@@ -55,7 +64,7 @@ def run_clients(seed, keyspaces, follower):
     ]
 
     def request():
-        template = rng.choice(RARE if rng.random() < 0.1 else KEYED)
+        template = rng.choice(RARE if rng.random() < 0.1 else KEYED + SCRIPTS)
         return encode(template.format(rng.choice(keys), rng.choice(keys), n=rng.randrange(40)).split())
 
     for _ in range(120):
@@ -170,9 +179,11 @@ def test_a_single_request_is_parsed_as_by_the_parser_or_not_at_all():
         ("CLIENT ONCE me 1 MSET k v other:k v", False),
         ("CLIENT ONCE me 1 FLUSHALL SYNC", False),
         ("CLIENT ONCE me 1 EVAL script 0", False),
+        ("EVAL script 0", True),
+        ("EVAL script", False),
     ],
 )
-def test_client_once_skips_the_queue_only_around_a_command_that_could(text, is_direct):
+def test_client_once_and_scripts_skip_the_queue_only_in_their_usual_forms(text, is_direct):
     cluster = Cluster(keyspaces=("default", "other"))
     node = cluster.elect()
     cluster.call(node, ("SET", "other:k", 1), ("SET", "k", 1))
