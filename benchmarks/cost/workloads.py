@@ -30,6 +30,9 @@ redis.call('HSET', 'app:job:' .. id, 'name', 'n', 'data', 'd')
 redis.call('LPUSH', KEYS[2], id)
 redis.call('XADD', KEYS[3], 'MAXLEN', '~', 1000, '*', 'id', id)
 return id"""
+LIMITER_SCRIPT = b"""local hits = redis.call('INCR', KEYS[1])
+if hits == 1 then redis.call('PEXPIRE', KEYS[1], 600000) end
+return hits"""
 RESTRICTED_USER = b"ACL SETUSER app on >secret ~app:* +@all -@admin -@dangerous".split()
 
 Commands = Callable[[int], Sequence[bytes]]
@@ -90,6 +93,10 @@ def _add_job(number: int) -> Sequence[bytes]:
     return b"EVAL", JOB_SCRIPT, b"3", *keys
 
 
+def _first_hit(number: int) -> Sequence[bytes]:
+    return b"EVAL", LIMITER_SCRIPT, b"1", b"limit%d" % number
+
+
 # Each workload of SET or GET spans 0.4 s, a multiple of the nodes' report interval, at a rate close to that
 # of real nodes. The others have few rounds, to save test time.
 WORKLOADS = {
@@ -108,6 +115,7 @@ WORKLOADS = {
     "transaction_64_clients": Workload(_set, is_transaction=True),
     "script_64_clients": Workload(_add_job, rounds=2, fill_count=128),
     "restricted_script_64_clients": Workload(_add_job, rounds=2, fill_count=128, is_restricted=True),
+    "limiter_64_clients": Workload(_first_hit, rounds=2, fill_count=128),
 }
 WARM_UP_ROUNDS = 10
 
