@@ -124,3 +124,18 @@ def test_line_breaks_in_values_do_not_count_as_elements():
 def test_result_or_string_that_outgrows_memory_lets_a_larger_interpreter_try(text):
     lua, error = returned(text, limits=LONG_SCRIPT_LIMITS._replace(memory_bytes=1 << 20))
     assert (error, lua.exceeded_size_limit) == (b"-%b\r\n" % TOO_LARGE, True)
+
+
+def test_script_can_return_a_reply_that_exceeds_its_own_memory():
+    limits = LONG_SCRIPT_LIMITS._replace(memory_bytes=2 << 20, hard_limit_bytes=8 << 20)
+    reply = SHAPES["stream"](17_000)
+    assert (
+        returned(b"local all = redis.call('any') redis.call('any')", reply, limits)[1]
+        == b"-%b\r\n" % TOO_LARGE
+    )
+    assert returned(PASS_ON, reply, limits)[1] == reply
+
+
+def test_metatables_deep_in_a_result_are_ignored():
+    text = b"return {1, {true, 2, setmetatable({3}, {__index = error}), {4}}, 5}"
+    assert returned(text)[1] == b"*3\r\n:1\r\n*4\r\n:1\r\n:2\r\n*1\r\n:3\r\n*1\r\n:4\r\n:5\r\n"

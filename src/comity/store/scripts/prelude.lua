@@ -446,16 +446,20 @@ world.load = function(held, name)
   return world.loadstring(concat(parts), name)
 end
 
--- Copy a script's result without its metatables, so that none of its code runs after it has ended.
+-- Return a script's result without its metatables, so that none of its code runs after it has ended. Arrays that have
+-- none are not copied. A large result may fill most of the hard limit, as the reply of a command may.
 local SPECIAL = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set", "source", "line"}
-local copied
+local ELEMENT_BYTES, TABLE_BYTES, RESULT_KILOBYTES = 16, 64, 3 * kilobytes
+local visited, visited_tables  -- A table counts as often as it occurs.
+local function result_fits()
+  if collectgarbage("count") > RESULT_KILOBYTES then collectgarbage() end
+  return collectgarbage("count") <= RESULT_KILOBYTES
+    and visited * ELEMENT_BYTES + visited_tables * TABLE_BYTES <= 1024 * RESULT_KILOBYTES
+end
 local function plain(held, depth)
-  copied = copied + 1
-  if copied % slice_elements == 0 then
-    if collectgarbage("count") > 2 * kilobytes then  -- A table is copied as often as it occurs.
-      collectgarbage()
-      if collectgarbage("count") > 2 * kilobytes then error(TOO_LARGE, 0) end
-    end
+  visited = visited + 1
+  if visited % slice_elements == 0 then
+    if not result_fits() then error(TOO_LARGE, 0) end
     local problem = end_slice()
     if problem then error({err = problem}, 0) end
   end
@@ -464,22 +468,31 @@ local function plain(held, depth)
     hit_limit = true
     error({err = "ERR reached lua stack limit"}, 0)
   end
-  local copy, special = {}, false
+  visited_tables = visited_tables + 1
+  local copy
   for _, name in ipairs(SPECIAL) do
     local value = rawget(held, name)
-    if type(value) == "table" then
-      local inner = {}
-      for key, each in next, value do inner[plain(key, depth + 1)] = plain(each, depth + 1) end
-      copy[name], special = inner, true
-    elseif value ~= nil then copy[name], special = value, true end
+    if value ~= nil then
+      copy = copy or {}
+      copy[name] = value
+      if type(value) == "table" then
+        local inner = {}
+        for key, each in next, value do inner[plain(key, depth + 1)] = plain(each, depth + 1) end
+        copy[name] = inner
+      end
+    end
   end
-  if special then return copy end
-  local at = 1
-  while true do
+  if copy then return copy end
+  if debug.getmetatable(held) then copy = {} end
+  for at = 1, huge do
     local value = rawget(held, at)
-    if value == nil then return copy end
-    copy[at] = plain(value, depth + 1)
-    at = at + 1
+    if value == nil then return copy or held end
+    local element = plain(value, depth + 1)
+    if not copy and type(value) == "table" and not rawequal(element, value) then
+      copy = {}
+      for before = 1, at - 1 do copy[before] = held[before] end
+    end
+    if copy then copy[at] = element end
   end
 end
 
@@ -562,20 +575,21 @@ function run(script, place, milliseconds, named, ...)
     for name in next, place do rawset(place, name, nil) end
   end
   env, random = nil, shared_random
-  local encoded = false
+  local encoded, fits = false, roomy
   if type(found) == "table" then
     local last = ok and encode_array(found, 0, 1)
     if last then found, encoded = concat(pieces, "", 1, last), true end
     if not last or last > MAX_KEPT_PIECES then pieces = {} end
     if not last then
-      copied = 0
+      visited, visited_tables = 0, 0
       local whole, copy = pcall(plain, found, 1)
       ok, found = ok and whole, copy
+      if visited >= slice_elements then fits = result_fits end
     end
   elseif ok and type(found) == "string" and #found <= MAX_PIECE_BYTES then
     found, encoded = BULK_HEADERS[#found] .. found .. "\r\n", true
   end
-  if not roomy() then
+  if not fits() then
     ok, found, encoded = false, TOO_LARGE, false
     collectgarbage()
   end
