@@ -126,14 +126,17 @@ def test_result_or_string_that_outgrows_memory_lets_a_larger_interpreter_try(tex
     assert (error, lua.exceeded_size_limit) == (b"-%b\r\n" % TOO_LARGE, True)
 
 
-def test_script_can_return_a_reply_that_exceeds_its_own_memory():
+def test_script_can_return_a_reply_that_exceeds_its_own_memory(monkeypatch):
+    monkeypatch.setattr("comity.store.scripts.lua.RESULT_ELEMENTS_PER_SLICE", 100)
     limits = LONG_SCRIPT_LIMITS._replace(memory_bytes=2 << 20, hard_limit_bytes=8 << 20)
     reply = SHAPES["stream"](17_000)
     assert (
         returned(b"local all = redis.call('any') redis.call('any')", reply, limits)[1]
         == b"-%b\r\n" % TOO_LARGE
     )
-    assert returned(PASS_ON, reply, limits)[1] == reply
+    lua, result = returned(PASS_ON, reply, limits)
+    assert result == reply
+    assert lua.memory_bytes < limits.memory_bytes
 
 
 def test_metatables_deep_in_a_result_are_ignored():

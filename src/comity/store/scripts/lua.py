@@ -465,8 +465,7 @@ class Lua:
             if is_encoded:
                 return bytes(found)
             if ok:
-                self._reply_bytes_left, self._reply_elements = MAX_RESULT_BYTES, 0
-                return self._encode_within_limit(found, protocol)
+                return self._reply_of(found, protocol)
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
             error = self._error_reply(found, program.name)
@@ -672,6 +671,18 @@ class Lua:
 
     # -- replies
 
+    def _reply_of(self, result: Any, protocol: int) -> bytes:
+        """Encode a script's result. One that exceeds the memory limit is dropped with its runtime, so that
+        the next script's arguments have room.
+        """
+        self._reply_bytes_left, self._reply_elements = MAX_RESULT_BYTES, 0
+        is_oversized = self.memory_bytes > self._limits.memory_bytes
+        try:
+            return self._encode_within_limit(result, protocol)
+        finally:
+            if is_oversized:
+                self._restart()
+
     def _encode_within_limit(self, found: Any, protocol: int) -> bytes:
         """Encode a value, and count its bytes towards the limit on a script's reply."""
         bytes_left = self._reply_bytes_left  # The elements of a table are counted meanwhile, but only once.
@@ -682,12 +693,23 @@ class Lua:
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
         return encoded
 
+    def _end_result_slice(self) -> None:
+        """End a slice of the encoding, and raise `ScriptError` if the script is interrupted.
+
+        Reading a table leaves garbage in Lua, which it collects only once its memory has doubled. A result
+        may fill three quarters of the hard limit, so that would be too late.
+        """
+        if 8 * self.memory_bytes > 7 * self._limits.hard_limit_bytes:
+            self._runtime.gccollect()
+        if self._on_slice_ended():
+            self.aborted = True
+            raise ScriptError(self._interruption[1:-2])
+
     def _encode_result(self, found: Any, protocol: int) -> bytes:
         """Encode a script's return value as a RESP reply."""
         self._reply_elements += 1
-        if not self._reply_elements % RESULT_ELEMENTS_PER_SLICE and self._on_slice_ended():
-            self.aborted = True
-            raise ScriptError(self._interruption[1:-2])
+        if not self._reply_elements % RESULT_ELEMENTS_PER_SLICE:
+            self._end_result_slice()
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):

@@ -575,7 +575,7 @@ function run(script, place, milliseconds, named, ...)
     for name in next, place do rawset(place, name, nil) end
   end
   env, random = nil, shared_random
-  local encoded, fits = false, roomy
+  local encoded, is_large = false, false
   if type(found) == "table" then
     local last = ok and encode_array(found, 0, 1)
     if last then found, encoded = concat(pieces, "", 1, last), true end
@@ -584,12 +584,12 @@ function run(script, place, milliseconds, named, ...)
       visited, visited_tables = 0, 0
       local whole, copy = pcall(plain, found, 1)
       ok, found = ok and whole, copy
-      if visited >= slice_elements then fits = result_fits end
+      is_large = ok and visited >= slice_elements
     end
   elseif ok and type(found) == "string" and #found <= MAX_PIECE_BYTES then
     found, encoded = BULK_HEADERS[#found] .. found .. "\r\n", true
   end
-  if not fits() then
+  if not roomy() and not (is_large and result_fits()) then
     ok, found, encoded = false, TOO_LARGE, false
     collectgarbage()
   end
