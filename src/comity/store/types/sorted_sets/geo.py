@@ -1,14 +1,14 @@
 """Geospatial indexes: sorted sets whose scores interleave 26 bits each of longitude and latitude.
 
 Nearby points mostly share their high bits, so a search scans only a few score ranges: the geohash cells that
-overlap the area's bounding box.
+overlap the area's bounding box, narrowed by `geo_boxes`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import NamedTuple
 
 from comity.formats.resp import array
@@ -23,6 +23,7 @@ from comity.store.types.elements import check_count, parse_double
 from comity.store.types.elements import member_key as member_place
 from comity.store.types.large_sort import first_sorted
 from comity.store.types.sorted_sets.changes import zadd
+from comity.store.types.sorted_sets.geo_boxes import Box
 from comity.store.types.sorted_sets.geohash import (
     BITS_PER_COORDINATE,
     EARTH_RADIUS_M,
@@ -34,7 +35,7 @@ from comity.store.types.sorted_sets.geohash import (
     is_valid,
     latitudes_around,
 )
-from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable_score, sorted_set
+from comity.store.types.sorted_sets.order import SCORE_BYTES, sortable_score, sorted_set
 from comity.store.types.sorted_sets.polygons import Polygon
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree
@@ -158,6 +159,14 @@ class _Area(NamedTuple):
             return None
         return away if distance((self.middle[0], place[1]), place) <= self.width / 2 else None
 
+    def box(self) -> Box:
+        """Return a box that contains the area."""
+        if (polygon := self.polygon) is not None:
+            return Box(polygon.west, polygon.south, polygon.east, polygon.north)
+        if self.width:
+            return Box.around(self.middle, self.width / 2, self.height / 2)
+        return Box.around(self.middle, self.radius, self.radius)
+
 
 def _polygon_area(polygon: Polygon) -> _Area:
     middle = (polygon.west + polygon.east) / 2, (polygon.south + polygon.north) / 2
@@ -183,17 +192,22 @@ def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
 def _search(ctx: CommandContext, order: Tree, area: _Area, *, takes_all: bool) -> Iterator[_Match]:
     """Yield the members within an area, in score order. Without `takes_all`, the caller may stop early."""
     cells = [
-        tuple(order.rank(sortable_score(float(end))) for end in ends) for ends in _covering_score_ranges(area)
+        (low, high, order.rank(sortable_score(float(low))), order.rank(sortable_score(float(high))))
+        for low, high in _covering_score_ranges(area)
     ]
-    visits = sum(max(0, stop - start) for start, stop in cells)
+    # Replicas of every release must count the same work, so the members that the box skips count too.
+    visits = sum(max(0, stop - start) for _, _, start, stop in cells)
     if area.polygon is not None:
         visits += check_count(ctx, visits * len(area.polygon.edges) // EDGES_PER_VISIT)
     ctx.charge_visits(visits)
-    ctx.rows.expect(visits if takes_all else 0)
-    for start, stop in cells:
-        for keys, _ in order.spans(start, stop) if start < stop else ():
-            for key in keys:
-                score = score_of(key)
+    box = area.box()
+    ranges: Iterable[tuple[int, int]] = chain.from_iterable(box.narrow(order, *cell) for cell in cells)
+    if takes_all:
+        ranges = list(ranges)
+        ctx.rows.expect(sum(stop - start for start, stop in ranges))
+    for start, stop in ranges:
+        for keys, _ in order.spans(start, stop):
+            for key, score in box.select(keys):
                 away = area.distance(decode_position(score))
                 if away is not None:
                     yield _Match(key[SCORE_BYTES:], away, score)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 BITS_PER_COORDINATE = 26
+_STEPS = float(1 << BITS_PER_COORDINATE)
 LONGITUDE_RANGE = (-180.0, 180.0)
 """The range of valid longitudes, in degrees."""
 LATITUDE_RANGE = (-85.05112878, 85.05112878)
@@ -22,23 +23,21 @@ def is_valid(position: tuple[float, float]) -> bool:
 
 def _spread_bits(number: int) -> int:
     """Spread the bits of a number to the even bit positions."""
-    for shift, mask in (
-        (16, 0x0000FFFF0000FFFF), (8, 0x00FF00FF00FF00FF), (4, 0x0F0F0F0F0F0F0F0F),
-        (2, 0x3333333333333333), (1, 0x5555555555555555),
-    ):  # fmt: skip
-        number = (number | number << shift) & mask
-    return number
+    number = (number | number << 16) & 0x0000FFFF0000FFFF
+    number = (number | number << 8) & 0x00FF00FF00FF00FF
+    number = (number | number << 4) & 0x0F0F0F0F0F0F0F0F
+    number = (number | number << 2) & 0x3333333333333333
+    return (number | number << 1) & 0x5555555555555555
 
 
 def _compact_bits(number: int) -> int:
     """Collect the even bits of a number, reversing `_spread_bits`."""
     number &= 0x5555555555555555
-    for shift, mask in (
-        (1, 0x3333333333333333), (2, 0x0F0F0F0F0F0F0F0F), (4, 0x00FF00FF00FF00FF),
-        (8, 0x0000FFFF0000FFFF), (16, 0x00000000FFFFFFFF),
-    ):  # fmt: skip
-        number = (number | number >> shift) & mask
-    return number
+    number = (number | number >> 1) & 0x3333333333333333
+    number = (number | number >> 2) & 0x0F0F0F0F0F0F0F0F
+    number = (number | number >> 4) & 0x00FF00FF00FF00FF
+    number = (number | number >> 8) & 0x0000FFFF0000FFFF
+    return (number | number >> 16) & 0x00000000FFFFFFFF
 
 
 def _quantize(value: float, limits: tuple[float, float], steps: int) -> int:
@@ -57,22 +56,21 @@ def encode_position(longitude: float, latitude: float, limits: tuple[float, floa
 def decode_position(score: float) -> tuple[float, float]:
     """Return the (longitude, latitude) at the centre of a score's geohash cell."""
     bits = int(score)
-    found = []
-    for part, (low, high) in (
-        (_compact_bits(bits >> 1), LONGITUDE_RANGE),
-        (_compact_bits(bits), LATITUDE_RANGE),
-    ):
-        size = high - low
-        lower = low + part / (1 << BITS_PER_COORDINATE) * size
-        upper = low + (part + 1) / (1 << BITS_PER_COORDINATE) * size
-        found.append(max(low, min(high, (lower + upper) / 2)))
-    return found[0], found[1]
+    longitude, latitude = _compact_bits(bits >> 1), _compact_bits(bits)
+    return _middle_of_step(longitude, LONGITUDE_RANGE), _middle_of_step(latitude, LATITUDE_RANGE)
+
+
+def _middle_of_step(step: int, limits: tuple[float, float]) -> float:
+    low, high = limits
+    size = high - low
+    middle = ((low + step / _STEPS * size) + (low + (step + 1) / _STEPS * size)) / 2
+    return min(middle, high)
 
 
 def distance(one: tuple[float, float], other: tuple[float, float]) -> float:
     """Return the great-circle distance between two positions, in metres."""
-    (lon1, lat1), (lon2, lat2) = ((math.radians(lon), math.radians(lat)) for lon, lat in (one, other))
-    v = math.sin((lon2 - lon1) / 2)
+    lat1, lat2 = math.radians(one[1]), math.radians(other[1])
+    v = math.sin((math.radians(other[0]) - math.radians(one[0])) / 2)
     if v == 0.0:
         return EARTH_RADIUS_M * abs(lat2 - lat1)
     u = math.sin((lat2 - lat1) / 2)
