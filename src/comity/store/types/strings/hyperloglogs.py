@@ -9,9 +9,11 @@ HyperLogLog starts in the sparse encoding (`sparse_registers`). The estimator fo
 from __future__ import annotations
 
 import math
+import re
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterator
-from itertools import chain, compress
+from hashlib import sha256
+from itertools import chain
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as number
@@ -22,7 +24,13 @@ from comity.store.engines.layout import EXPIRES_MS
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
-from comity.store.types.strings.sparse_registers import CORRUPTED, EMPTY, REGISTERS, SparseRegisters
+from comity.store.types.strings.sparse_registers import (
+    CORRUPTED,
+    EMPTY,
+    MAX_VALUE,
+    REGISTERS,
+    SparseRegisters,
+)
 from comity.store.values.paged_string import String
 
 INDEX_BITS = 14
@@ -39,13 +47,23 @@ DENSE, SPARSE = 0, 1
 STALE_CARDINALITY = b"\0" * 7 + b"\x80"
 """The header's cached cardinality, with the highest bit set to mark it as stale."""
 SPARSE_HEADER = b"HYLL" + bytes((SPARSE, 0, 0, 0)) + STALE_CARDINALITY
+DENSE_HEADER = b"HYLL" + bytes((DENSE, 0, 0, 0)) + STALE_CARDINALITY
 MAX_SPARSE_BYTES = 3000
 """A HyperLogLog becomes dense when it outgrows this size, the default of Redis's `hll-sparse-max-bytes`."""
+MAX_KNOWN_COUNTS = 16_384
+"""A process remembers this many estimates, in about 2 MB."""
 
 SEED = 0xADC83B19
 _MULTIPLIER = 0xC6A4A7935BD1E995
 _WORD = (1 << 64) - 1
 _HIGH_BITS = int.from_bytes(b"\x80" * REGISTERS)
+_PACKED_ONES = ((1 << 6 * REGISTERS) - 1) // 63
+"""The dense encoding, as a number, of registers that are all 1."""
+_PACKED_HIGH_BITS, _PACKED_LOW_BITS = 32 * _PACKED_ONES, 31 * _PACKED_ONES
+_PACKED_HEADROOM = (63 - MAX_RANK) * _PACKED_ONES
+_NOT_ZERO = re.compile(rb"[^\0]")
+_known_counts: dict[bytes, int] = {}
+"""Estimates by the digest of their string. Redis keeps one in the header, which a read cannot change here."""
 
 NOT_A_HYPERLOGLOG = b"WRONGTYPE Key is not a valid HyperLogLog string value."
 
@@ -118,8 +136,7 @@ def _decode_dense(data: bytes) -> bytearray:
 
 
 def _encode_dense(registers: bytearray) -> bytes:
-    body = a2b_base64(registers.translate(_BASE64_BY_REGISTER_VALUE)[::-1])[::-1]
-    return b"HYLL" + bytes((DENSE, 0, 0, 0)) + STALE_CARDINALITY + body
+    return DENSE_HEADER + a2b_base64(registers.translate(_BASE64_BY_REGISTER_VALUE)[::-1])[::-1]
 
 
 def estimate(registers: bytearray) -> int:
@@ -127,10 +144,17 @@ def estimate(registers: bytearray) -> int:
     histogram = [0] * (MAX_RANK + 1)
     left = REGISTERS
     for value in range(MAX_RANK + 1):
-        histogram[value] = registers.count(value)
+        histogram[value] = registers.count(value) if value in registers else 0
         left -= histogram[value]
         if not left:
             break
+        if 8 * left < len(registers):  # High values are rare, so search for them among the rest alone.
+            registers = registers.translate(None, _VALID_REGISTER_VALUES[: value + 1])
+    return _estimate_from(histogram)
+
+
+def _estimate_from(histogram: list[int]) -> int:
+    """Return the estimated cardinality, given how many registers have each value up to `MAX_RANK`."""
     sum_of = REGISTERS * _tau((REGISTERS - histogram[MAX_RANK]) / REGISTERS)
     for value in range(MAX_RANK - 1, 0, -1):
         sum_of = (sum_of + histogram[value]) / 2
@@ -235,41 +259,122 @@ def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
     ctx.put(key, data, cell[EXPIRES_MS] if cell else 0)
 
 
-def _merged_registers(ctx: CommandContext, keys: list[bytes]) -> bytearray:
+def _distinct_sources(ctx: CommandContext, keys: list[bytes]) -> list[bytes]:
+    """Return the keys without repeats, and count the work of reading them."""
     keys = list(dict.fromkeys(keys))
     ctx.charge_visits(check_count(ctx, len(keys) * REGISTERS // REGISTERS_PER_VISIT))
-    if len(keys) == 1:
-        return bytearray(REGISTERS) if (data := _get_hll(ctx, keys[0])) is None else _registers(data)
-    ctx.rows.expect(len(keys) * ELEMENTS_PER_MERGE)
-    merged = 0
-    for key in keys:
-        if (data := _get_hll(ctx, key)) is not None:
-            merged = _maximum_of_bytes(merged, int.from_bytes(_registers(data)))
-    return bytearray(merged.to_bytes(REGISTERS))
+    return keys
+
+
+class _Union:
+    """The greatest value of each register in several HyperLogLogs. The dense ones are merged without being
+    unpacked, and so apart from the sparse ones.
+    """
+
+    def __init__(self, ctx: CommandContext, keys: list[bytes]) -> None:
+        ctx.rows.expect(len(keys) * ELEMENTS_PER_MERGE)
+        self.has_dense = False
+        self._packed = self._unpacked = 0
+        for key in keys:
+            if (data := _get_hll(ctx, key)) is None:
+                continue
+            if data[4] == DENSE:
+                self.has_dense = True
+                self._packed = _maximum_of_packed(self._packed, _packed_registers(data))
+            else:
+                registers = SparseRegisters(data[HEADER_BYTES:]).unpack()
+                self._unpacked = _maximum_of_bytes(self._unpacked, int.from_bytes(registers))
+
+    def registers(self) -> bytearray:
+        """Return one byte for each register."""
+        merged = self._unpacked
+        if self._packed:
+            registers = _decode_dense(_dense_string(self._packed))
+            if not merged:
+                return registers
+            merged = _maximum_of_bytes(merged, int.from_bytes(registers))
+        return bytearray(merged.to_bytes(REGISTERS))
+
+    def dense(self) -> bytes:
+        """Return the union in the dense encoding."""
+        merged = self._packed
+        if self._unpacked:
+            encoded = _encode_dense(bytearray(self._unpacked.to_bytes(REGISTERS)))
+            merged = _maximum_of_packed(merged, _packed_registers(encoded))
+        return _dense_string(merged)
+
+
+def _packed_registers(data: bytes) -> int:
+    """Return the registers of a dense string as one number. Raise `CommandError` if any is too high."""
+    packed = int.from_bytes(data[HEADER_BYTES:], "little")
+    high_bits = packed & _PACKED_HIGH_BITS
+    if high_bits and ((packed & _PACKED_LOW_BITS) + _PACKED_HEADROOM) & high_bits:
+        raise CommandError(CORRUPTED)
+    return packed
+
+
+def _dense_string(packed: int) -> bytes:
+    return DENSE_HEADER + packed.to_bytes(DENSE_BYTES - HEADER_BYTES, "little")
+
+
+def _maximum_of_packed(left: int, right: int) -> int:
+    """Return the greater of each pair of 6-bit registers. Their high bits decide where they differ, and
+    elsewhere the subtraction of the other five does, as in `_maximum_of_bytes`.
+    """
+    if not left:
+        return right
+    differing = left ^ right
+    by_low_bits = (left | _PACKED_HIGH_BITS) - (right & _PACKED_LOW_BITS)
+    is_left = (by_low_bits ^ (by_low_bits ^ left) & differing) & _PACKED_HIGH_BITS
+    return right ^ differing & ((is_left << 1) - (is_left >> 5))
 
 
 def _maximum_of_bytes(left: int, right: int) -> int:
     """Return the greater of each pair of bytes, all below 128. A high bit survives the subtraction exactly
     where the left byte is not smaller, and then turns into a mask of the seven bits below it.
     """
+    if not left:
+        return right
     is_left = ((left | _HIGH_BITS) - right) & _HIGH_BITS
     return right ^ (left ^ right) & (is_left - (is_left >> 7))
 
 
 def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFCOUNT: estimate the number of distinct elements."""
-    return number(estimate(_merged_registers(ctx, args[1:])))
+    keys = _distinct_sources(ctx, args[1:])
+    if len(keys) > 1:
+        return number(estimate(_Union(ctx, keys).registers()))
+    return ZERO if (data := _get_hll(ctx, keys[0])) is None else number(_count(data))
+
+
+def _count(data: bytes) -> int:
+    """Return the estimated cardinality of one HyperLogLog."""
+    digest = sha256(data).digest()
+    if (count := _known_counts.get(digest)) is not None:
+        return count
+    if data[4] == DENSE:
+        count = estimate(_registers(data))
+    else:
+        count = _estimate_from(
+            SparseRegisters(data[HEADER_BYTES:]).histogram() + [0] * (MAX_RANK - MAX_VALUE)
+        )
+    if len(_known_counts) >= MAX_KNOWN_COUNTS:
+        _known_counts.clear()
+    _known_counts[digest] = count
+    return count
 
 
 def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFMERGE: store the union of HyperLogLogs."""
-    registers = _merged_registers(ctx, args[1:])
-    sources = [_get_hll(ctx, key) for key in args[1:]]
-    if ctx.format < WITH_SPARSE_HYPERLOGLOGS or any(data and data[4] == DENSE for data in sources):
-        _save(ctx, args[1], _encode_dense(registers))
+    union = _Union(ctx, _distinct_sources(ctx, args[1:]))
+    if ctx.format < WITH_SPARSE_HYPERLOGLOGS or union.has_dense:
+        _save(ctx, args[1], union.dense())
     else:
-        ranks = zip(compress(range(REGISTERS), registers), filter(None, registers), strict=True)
-        _save(ctx, args[1], _update_sparse(sources[0], ranks) or sources[0] or b"")
+        registers, old = union.registers(), _get_hll(ctx, args[1])
+        held = int.from_bytes(_registers(old)) if old else 0
+        changes = _NOT_ZERO.finditer((int.from_bytes(registers) ^ held).to_bytes(REGISTERS))
+        ranks = ((change.start(), registers[change.start()]) for change in changes)
+        _save(ctx, args[1], _update_sparse(old, ranks) or old or b"")
     return OK
 
 

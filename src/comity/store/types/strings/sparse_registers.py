@@ -11,8 +11,10 @@ give the same bytes.
 from __future__ import annotations
 
 import re
+import sys
+from array import array
 from bisect import bisect_left, bisect_right
-from itertools import accumulate
+from functools import lru_cache
 
 from comity.store.errors import CommandError
 
@@ -29,6 +31,8 @@ JOIN_STEPS = 5
 _LONG_ZERO_RUN = re.compile(rb"([\x40-\x7f].?)", re.DOTALL)
 _VALUE_BY_BYTE = bytes((byte >> 2 & 31) + 1 if byte & 0x80 else 0 for byte in range(256))
 _LENGTH_BY_BYTE = bytes((byte & (3 if byte & 0x80 else 63)) + 1 for byte in range(256))
+_ZERO_RUN_BYTES = bytes(range(0x80))
+_LENGTH_OR_MARK_BY_BYTE = _LENGTH_BY_BYTE[:0x40] + b"\xff" * 0x40 + _LENGTH_BY_BYTE[0x80:]
 _REGISTERS_BY_BYTE = [bytes((_VALUE_BY_BYTE[byte],)) * _LENGTH_BY_BYTE[byte] for byte in range(256)]
 
 
@@ -42,6 +46,35 @@ def _long_run_length(run: bytes) -> int:
     return (int.from_bytes(run.ljust(2, b"\0"), "big") & 0x3FFF) + 1
 
 
+@lru_cache(maxsize=4096)
+def _long_run_words(run: bytes) -> bytes:
+    return _long_run_length(run).to_bytes(2, "big") + bytes(2)
+
+
+def _length_words(data: bytes) -> bytes:
+    """Return a big-endian 16-bit word for each byte: the length of the run that starts there, or 0."""
+    parts = _LONG_ZERO_RUN.split(data)
+    lengths = b"\x40".join(parts[::2]).translate(_LENGTH_OR_MARK_BY_BYTE)
+    parts[::2] = lengths.decode("latin-1").encode("utf-16-be").split(b"\0\xff")
+    parts[1::2] = map(_long_run_words, parts[1::2])
+    return b"".join(parts)
+
+
+def _running_totals(words: bytes) -> array[int]:
+    """Return the running totals of run lengths. Raise `CommandError` unless they end at `REGISTERS`.
+
+    In base b, multiplying by b / (b - 1) = 1.111... adds each digit to all later ones, which is several
+    times faster than `accumulate`. A total cannot overflow its digit before an earlier one has the top bit.
+    """
+    packed = ((int.from_bytes(words) << 16) // 0xFFFF).to_bytes(len(words))
+    if int.from_bytes(packed[-2:]) != REGISTERS or not packed[::2].isascii():
+        raise CommandError(CORRUPTED)
+    totals = array("H", packed)
+    if sys.byteorder == "little":
+        totals.byteswap()
+    return totals
+
+
 EMPTY = _encode_run(0, REGISTERS)
 """The encoding of a HyperLogLog whose registers are all 0."""
 
@@ -52,15 +85,20 @@ class SparseRegisters:
     def __init__(self, data: bytes) -> None:
         if not 0 < len(data) <= 2 * REGISTERS:
             raise CommandError(CORRUPTED)
-        self.data = bytearray(data)
-        lengths = list(data.translate(_LENGTH_BY_BYTE))
-        for run in _LONG_ZERO_RUN.finditer(data):
-            lengths[run.start() : run.end()] = (_long_run_length(run[0]), 0)
-        self.data += bytes(len(lengths) - len(data))  # A last run may lack its second byte.
-        self._ends = list(accumulate(lengths))
+        self._ends = _running_totals(_length_words(data))
         """For each byte of `data`, the index of the register after its run."""
-        if self._ends[-1] != REGISTERS:
-            raise CommandError(CORRUPTED)
+        self.data = bytearray(data.ljust(len(self._ends), b"\0"))  # A last run may lack its second byte.
+
+    def histogram(self) -> list[int]:
+        """Return how many registers have each value from 0 to `MAX_VALUE`."""
+        runs = _LONG_ZERO_RUN.sub(b"", self.data).translate(None, _ZERO_RUN_BYTES)
+        counts = [0] * (MAX_VALUE + 1)
+        while runs:
+            others = runs.translate(None, runs[:1])
+            counts[_VALUE_BY_BYTE[runs[0]]] += _LENGTH_BY_BYTE[runs[0]] * (len(runs) - len(others))
+            runs = others
+        counts[0] = REGISTERS - sum(counts)
+        return counts
 
     def unpack(self) -> bytearray:
         """Return one byte for each register."""
@@ -94,7 +132,7 @@ class SparseRegisters:
         if growth > 0 and len(self.data) + growth > max_bytes:
             return False
         self.data[at:after] = encoded
-        ends[at:after] = [stop for piece, stop in pieces for _ in piece]
+        ends[at:after] = array("H", [stop for piece, stop in pieces for _ in piece])
         self._join_runs(bisect_left(ends, start))
         return True
 
