@@ -8,7 +8,7 @@ from tests.support.state_machines import Log, Replica, words
 
 from comity.store.errors import CommandError
 from comity.store.limits import StoreLimits
-from comity.store.types.strings import hyperloglogs
+from comity.store.types.strings import hyperloglogs, sparse_registers
 from comity.store.types.strings.sparse_registers import EMPTY, MAX_VALUE, REGISTERS, SparseRegisters
 
 
@@ -59,6 +59,7 @@ def test_sparse_registers_are_those_of_the_runs_or_are_refused():
 def test_count_follows_every_change_and_remembers_a_bounded_number(monkeypatch):
     monkeypatch.setattr(hyperloglogs, "MAX_KNOWN_COUNTS", 5)
     monkeypatch.setattr(hyperloglogs, "_known_counts", {})
+    hyperloglogs._count.cache_clear()
     replica, encodings = Replica(Log(), limits=StoreLimits()), set()
     for step in range(30):
         add = words("PFADD h " + " ".join(f"{step}:{n}" for n in range(step * 8)))
@@ -95,3 +96,19 @@ def test_dense_register_is_corrupt_exactly_above_the_highest_rank(command):
         registers[value * 260] = value
         _, reply = replica.run([b"SET", b"h", hyperloglogs._encode_dense(registers)], words(command))
         assert reply.startswith(b"-INVALIDOBJ") == (value > hyperloglogs.MAX_RANK)
+
+
+def test_remembered_runs_are_bounded_and_those_of_their_strings(monkeypatch):
+    monkeypatch.setattr(sparse_registers, "MAX_KNOWN_STRINGS", 5)
+    monkeypatch.setattr(sparse_registers, "_known_ends", known := {})
+    rng, strings = random.Random(0), [EMPTY]
+    for _ in range(300):
+        sparse = SparseRegisters(rng.choice(strings[-4:]))
+        sparse.put(rng.choice([rng.randrange(12), rng.randrange(REGISTERS)]), rng.randint(1, 2), 3000)
+        if rng.random() < 0.8:
+            strings.append(sparse.save())
+        assert 0 < len(known) <= 5
+        for data, ends in known.items():
+            assert ends == sparse_registers._running_totals(sparse_registers._length_words(data))
+    SparseRegisters(too_long := bytes(REGISTERS))
+    assert too_long not in known

@@ -12,6 +12,7 @@ import math
 import re
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterator
+from functools import lru_cache
 from hashlib import sha256
 from itertools import chain
 
@@ -99,12 +100,12 @@ def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
 
 
 def _checked(data: String) -> bytes:
-    header = data[:HEADER_BYTES]
-    if header[:4] != b"HYLL" or len(header) < HEADER_BYTES or header[4] not in (DENSE, SPARSE):
+    size, header = len(data), data[:HEADER_BYTES]
+    if size < HEADER_BYTES or header[:4] != b"HYLL":
         raise CommandError(NOT_A_HYPERLOGLOG)
-    if header[4] == DENSE and len(data) != DENSE_BYTES:
+    if header[4] != SPARSE and (header[4] != DENSE or size != DENSE_BYTES):
         raise CommandError(NOT_A_HYPERLOGLOG)
-    return bytes(data)
+    return data if isinstance(data, bytes) else bytes(data)
 
 
 def checked_registers(data: bytes) -> bytearray:
@@ -223,7 +224,7 @@ def _update_sparse(data: bytes | None, ranks: Iterator[tuple[int, int]]) -> byte
             changed = True
             if not sparse.put(place, rank, MAX_SPARSE_BYTES - HEADER_BYTES):
                 return _promote(sparse, chain([(place, rank)], ranks))
-    return SPARSE_HEADER + sparse.data if changed else None
+    return SPARSE_HEADER + sparse.save() if changed else None
 
 
 def _promote(sparse: SparseRegisters, ranks: Iterator[tuple[int, int]]) -> bytes:
@@ -261,7 +262,8 @@ def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
 
 def _distinct_sources(ctx: CommandContext, keys: list[bytes]) -> list[bytes]:
     """Return the keys without repeats, and count the work of reading them."""
-    keys = list(dict.fromkeys(keys))
+    if len(keys) > 1:
+        keys = list(dict.fromkeys(keys))
     ctx.charge_visits(check_count(ctx, len(keys) * REGISTERS // REGISTERS_PER_VISIT))
     return keys
 
@@ -347,6 +349,7 @@ def pfcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ZERO if (data := _get_hll(ctx, keys[0])) is None else number(_count(data))
 
 
+@lru_cache(maxsize=64)  # The busiest keys do not even need a digest.
 def _count(data: bytes) -> int:
     """Return the estimated cardinality of one HyperLogLog."""
     digest = sha256(data).digest()

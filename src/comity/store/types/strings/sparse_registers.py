@@ -27,7 +27,11 @@ MAX_VALUE_RUN = 4
 MAX_SHORT_ZERO_RUN = 64
 JOIN_STEPS = 5
 """After an update, this many runs are examined for neighbours that can be joined."""
+MAX_KNOWN_STRINGS, MAX_KNOWN_STRING_BYTES = 512, 3000
+"""A process remembers where the runs end in this many strings of up to this size, in at most 5 MB."""
 
+_known_ends: dict[bytes, array[int]] = {}
+"""Threads share these arrays, so none is changed."""
 _LONG_ZERO_RUN = re.compile(rb"([\x40-\x7f].?)", re.DOTALL)
 _VALUE_BY_BYTE = bytes((byte >> 2 & 31) + 1 if byte & 0x80 else 0 for byte in range(256))
 _LENGTH_BY_BYTE = bytes((byte & (3 if byte & 0x80 else 63)) + 1 for byte in range(256))
@@ -75,6 +79,13 @@ def _running_totals(words: bytes) -> array[int]:
     return totals
 
 
+def _remember(data: bytes, ends: array[int]) -> None:
+    if len(data) <= MAX_KNOWN_STRING_BYTES:
+        if len(_known_ends) >= MAX_KNOWN_STRINGS:
+            _known_ends.clear()
+        _known_ends[data] = ends
+
+
 EMPTY = _encode_run(0, REGISTERS)
 """The encoding of a HyperLogLog whose registers are all 0."""
 
@@ -85,9 +96,18 @@ class SparseRegisters:
     def __init__(self, data: bytes) -> None:
         if not 0 < len(data) <= 2 * REGISTERS:
             raise CommandError(CORRUPTED)
-        self._ends = _running_totals(_length_words(data))
+        if (ends := _known_ends.get(data)) is None:
+            _remember(data, ends := _running_totals(_length_words(data)))
+        self._original = data
+        self._ends = ends[:]
         """For each byte of `data`, the index of the register after its run."""
         self.data = bytearray(data.ljust(len(self._ends), b"\0"))  # A last run may lack its second byte.
+
+    def save(self) -> bytes:
+        """Return the changed encoding, and remember its runs in place of those of the original."""
+        _known_ends.pop(self._original, None)
+        _remember(data := bytes(self.data), self._ends[:])
+        return data
 
     def histogram(self) -> list[int]:
         """Return how many registers have each value from 0 to `MAX_VALUE`."""
