@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -30,13 +30,14 @@ from comity.store.commands import drafts
 from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
 from comity.store.compat.glob import reporting_matcher
-from comity.store.compat.replies import ONE, ZERO, bulk
-from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE, Cell
+from comity.store.compat.replies import ONE, ZERO, bulk, joined_bulks
+from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
 from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import MAX_PROBE_KEYS, count_probe_keys, without_probe_keys
-from comity.store.state.write_back_cache import STEP_DELETED_KEYS, STOPPED, UNDECODED, PlaceTest
+from comity.store.state.scan_page import PageWalk, walk_page
+from comity.store.state.write_back_cache import STOPPED, UNDECODED
 from comity.store.types.elements import check_count
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.paged_string import as_string
@@ -224,9 +225,9 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
     matches = reporting_matcher(options.pattern, ctx.rows.report_progress)
     found: list[bytes] = []
     following, previous = 0, b""
-    left = ctx.limits.answer_bytes
-    is_wanted = None if options.pattern == b"*" else NameFilter(options.pattern, matches).select_one
-    for seen, (place, cell) in enumerate(_walk_page(ctx, options, is_wanted)):
+    page = _walk_page(ctx, options, None if options.pattern == b"*" else NameFilter(options.pattern, matches))
+    left = ctx.limits.answer_bytes - page.omitted_bytes
+    for seen, (place, cell) in enumerate(page.cells, page.omitted_keys):
         if cell is STOPPED or ((seen >= count or left <= 0) and _bucket_of(place) != _bucket_of(previous)):
             following = _bucket_of(place)
             break
@@ -239,23 +240,22 @@ def scan(ctx: CommandContext, args: list[bytes]) -> bytes:
         ):
             continue
         if matches(key):
-            found.append(bulk(key))
-    return array([bulk(options.cursor.encode_next(following)), array(found)])
+            found.append(key)
+    cursor = bulk(options.cursor.encode_next(following))
+    return array([cursor, b"*%d\r\n%b" % (len(found), joined_bulks(found))])
 
 
-def _walk_page(
-    ctx: CommandContext, options: ScanOptions, is_wanted: PlaceTest | None
-) -> Iterator[tuple[bytes, Cell]]:
+def _walk_page(ctx: CommandContext, options: ScanOptions, names: NameFilter | None) -> PageWalk:
     """Return the keys from a cursor on. Outside the log, a long range of deleted keys ends the page. But
     if the whole database fits into the first page, that page has all keys, as users of Redis expect.
     """
-    position = options.cursor.position
+    position, is_wanted = options.cursor.position, None if names is None else names.select_one
     if not ctx.is_local_read:
-        return without_probe_keys(ctx.walk(position, is_wanted))
+        return PageWalk(without_probe_keys(ctx.walk(position, is_wanted)))
     room = 0 if position else options.count
     if ctx.keys <= room + MAX_PROBE_KEYS and (total := _count_listed_keys(ctx)) <= room:
-        return islice(without_probe_keys(ctx.walk(position, is_wanted)), total)
-    return without_probe_keys(ctx.walk_step(position, is_wanted, STEP_DELETED_KEYS + 2 * options.count))
+        return PageWalk(islice(without_probe_keys(ctx.walk(position, is_wanted)), total))
+    return walk_page(ctx, position, names, options.count, ctx.limits.answer_bytes)
 
 
 def _bucket_of(place: bytes) -> int:

@@ -4,7 +4,7 @@ Start with `context.py`, through which a command reads and writes keys.
 
     What a command sees   context, view
     Caches                write_back_cache, key_filter
-    Listing keys          created_keys, ordered_index, name_filter, probe_keys
+    Listing keys          created_keys, ordered_index, name_filter, probe_keys, scan_page
     Expiry                expiry, stored_expiries
     Versions for WATCH    key_versions, deletions
     Cross-shard locks     txn_table, expired_locks

@@ -73,7 +73,7 @@ class CreatedKeys:
 
     def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
-        return chain.from_iterable(self._sorted_buckets_from(start))
+        return chain.from_iterable(self._sorted_buckets_from(start) if self else ())
 
     def selected(
         self, start: bytes, end: bytes, select: Callable[[list[bytes], int], list[bytes]]

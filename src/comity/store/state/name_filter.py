@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import lru_cache
 
 from comity.store.compat.glob import MAX_COMPARISONS, longest_literal, matcher
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
+
+
+@lru_cache(maxsize=256)
+def _literal_search(pattern: bytes) -> tuple[bytes, Callable[[bytes], object]]:
+    literal = longest_literal(pattern)
+    return literal, re.compile(re.escape(literal)).search
 
 
 class NameFilter:
@@ -18,8 +25,7 @@ class NameFilter:
 
     def __init__(self, pattern: bytes, matches: Callable[[bytes], object | None] | None = None) -> None:
         self._matches = matches or matcher(pattern)
-        self._literal = longest_literal(pattern)
-        self._has_literal = re.compile(re.escape(self._literal)).search
+        self._literal, self._has_literal = _literal_search(pattern)
         self.is_exact = True
         """False once keys were kept that could not be tested. The caller must then test what it gets."""
 

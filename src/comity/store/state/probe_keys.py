@@ -20,7 +20,7 @@ FIRST_POSITION = 0xFFFF << 48
 """The start of the last 1/65,536 of the hash order."""
 MAX_PROBE_KEYS = 1000
 """More keys than the probe ever has in one group."""
-_FIRST_PLACE = FIRST_POSITION.to_bytes(HASH_BYTES, "big")
+FIRST_PLACE = FIRST_POSITION.to_bytes(HASH_BYTES, "big")
 
 
 def is_probe_key(key: bytes) -> bool:
@@ -44,4 +44,4 @@ def count_probe_keys(walk: Callable[[int, Callable[[bytes], bool]], Iterable[tup
 
 def without_probe_keys(walk: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:
     """Filter the (key hash + key, record) pairs that `WriteBackCache.walk` yields."""
-    return (each for each in walk if each[0] < _FIRST_PLACE or not is_probe_key(each[0][HASH_BYTES:]))
+    return (each for each in walk if each[0] < FIRST_PLACE or not is_probe_key(each[0][HASH_BYTES:]))

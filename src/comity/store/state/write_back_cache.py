@@ -331,7 +331,10 @@ class WriteBackCache:
         No key may be written during the iteration. It crosses any number of deleted keys, and reports its
         progress meanwhile. Work that can continue later uses `walk_step` instead.
         """
-        return self._existing(self._walk_with_deleted(position, is_wanted))
+        start = position.to_bytes(layout.HASH_BYTES)
+        return self._existing(
+            self._merge(self._stored_from(start), self.unflushed_hashed_keys(start), is_wanted)
+        )
 
     def walk_step(
         self, position: int, is_wanted: PlaceTest | None = None, max_deleted: int = STEP_DELETED_KEYS
@@ -341,8 +344,15 @@ class WriteBackCache:
 
         Replicas stop at different places, so the effect of a log entry must not depend on this.
         """
-        last = position.to_bytes(layout.HASH_BYTES)
-        for place, cell in self._walk_with_deleted(position, is_wanted):
+        start = position.to_bytes(layout.HASH_BYTES)
+        return self.walk_step_over(self._stored_from(start), start, is_wanted, max_deleted)
+
+    def walk_step_over(
+        self, stored: Iterable[RecordOrGap], start: bytes, is_wanted: PlaceTest | None, max_deleted: int
+    ) -> Iterator[tuple[bytes, Cell]]:
+        """Like `walk_step`, given the engine's records from `start` on: a hash, which a key may follow."""
+        last = start
+        for place, cell in self._merge(stored, self.unflushed_hashed_keys(start), is_wanted):
             if cell[VALUE] is not None:
                 last = place
                 yield place, cell
@@ -354,10 +364,8 @@ class WriteBackCache:
                     yield stop, STOPPED
                     return
 
-    def _walk_with_deleted(self, position: int, is_wanted: PlaceTest | None) -> Iterator[tuple[bytes, Cell]]:
-        start = position.to_bytes(layout.HASH_BYTES)
-        stored = self.scan_engine(self.family + start, layout.prefix_end(self.family))
-        return self._merge(stored, self._unflushed_hashed_keys(start), is_wanted)
+    def _stored_from(self, start: bytes) -> Iterator[RecordOrGap]:
+        return self.timed(self.scan_engine(self.family + start, layout.prefix_end(self.family)))
 
     def _existing(self, cells: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:
         for each in cells:
@@ -382,7 +390,7 @@ class WriteBackCache:
             below = engine_key[skip:]
             while place is not None and place < below:
                 step()
-                cell = self._unflushed_cell(place[8:])
+                cell = self.unflushed_cell(place[8:])
                 if cell is not None and cell[VALUE] is not None:
                     yield place, cell
                 else:
@@ -394,13 +402,13 @@ class WriteBackCache:
                 continue
             if place == below:
                 place = next(above, None)
-            cell = self._unflushed_cell(below[8:]) if has_unflushed else None
+            cell = self.unflushed_cell(below[8:]) if has_unflushed else None
             if cell is None:
                 cell = decode_cell(value, self.rows) if is_wanted is None or is_wanted(below) else UNDECODED
             yield below, cell
         while place is not None:
             step()
-            cell = self._unflushed_cell(place[8:])
+            cell = self.unflushed_cell(place[8:])
             if cell is not None and cell[VALUE] is not None:
                 yield place, cell
             else:
@@ -442,7 +450,7 @@ class WriteBackCache:
     def _with_unflushed(self, stored: Iterator[RecordOrGap], start: bytes) -> Iterator[RecordOrGap]:
         family, dirty, flushing = self.family, self.dirty, self.flushing
         key_at, previous, max_deleted = len(family) + layout.HASH_BYTES, b"", RECORD_STEP_GAPS * GAP_KEYS
-        created = ((family + place, b"") for place in self._unflushed_hashed_keys(start))
+        created = ((family + place, b"") for place in self.unflushed_hashed_keys(start))
         for place, record in merge(stored, created, key=itemgetter(0)):
             if record is None or max_deleted <= 0:
                 yield place, None
@@ -460,16 +468,21 @@ class WriteBackCache:
 
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
         """Yield the flushed records in a range of engine keys, and the gaps between them."""
-        return self.rows.reader.scan(self.engine, start, end)
+        return scan_in_steps(self.engine, start, end)
+
+    def timed(self, stored: Iterator[RecordOrGap]) -> Iterator[RecordOrGap]:
+        """Account for the waits of a `scan_engine` that is read record by record."""
+        return self.rows.reader.timed(stored)
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan_engine`, for a long range."""
         return self.rows.reader.scan_slices(self.engine, start, end, self.rows.report_progress)
 
-    def _unflushed_cell(self, key: bytes) -> Cell | None:
+    def unflushed_cell(self, key: bytes) -> Cell | None:
+        """Return a key's record if the engine may lack it."""
         return self.dirty.get(key) or self.flushing.get(key)
 
-    def _unflushed_hashed_keys(self, start: bytes) -> Iterator[bytes]:
+    def unflushed_hashed_keys(self, start: bytes) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
         places: Iterable[bytes] = self.created_keys.hashed_keys_from(start)
         if self.flushing_created:

@@ -10,11 +10,13 @@ Such records stay as they are until their keys are written again.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 from struct import Struct
+from typing import NamedTuple
 
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.values.rows import Rows
-from comity.store.values.value import decode_collection
+from comity.store.values.value import KINDS, Kind, decode_collection
 
 KIND_STRING = 0
 """The type of every value in format 1."""
@@ -95,6 +97,27 @@ def with_version(records: Iterable[bytes], version: int) -> list[bytes]:
     """Return the records of strings with a new version."""
     heads = {kind: _pack_short(kind, version) for kind in (STRING, STRING + EXPIRES)}
     return [heads[each[0]] + each[_SHORT_BYTES:] for each in records]
+
+
+class _Undecoded(NamedTuple):
+    """Stands for a collection of which only the type is needed."""
+
+    kind: Kind
+
+
+def decode_header(record: bytes) -> Cell:
+    """Like `decode_cell`, but the value is a placeholder of the same type."""
+    number = record[0]
+    if KIND_STRING < number < EXPIRES:
+        version, expires_ms = _unpack_short(record)[1], 0
+    else:
+        _, version, expires_ms = _unpack_long(record)
+    return _placeholder(number % EXPIRES), version, expires_ms
+
+
+@cache
+def _placeholder(number: int) -> bytes | _Undecoded:
+    return b"" if number <= STRING else _Undecoded(KINDS[number])
 
 
 def decode_cell(record: bytes, rows: Rows) -> Cell:
