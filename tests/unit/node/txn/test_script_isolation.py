@@ -98,10 +98,9 @@ def test_function_leaves_no_global_variable(client):
     "ending",
     [
         "return string.rep('x', 2 ^ 31)",
-        "local row, rows = {}, {} for n = 1, 1000 do row[n] = n end "
-        "for n = 1, 300 do rows[n] = row end return rows",
+        "local rows = {} for _ = 1, 200 do rows = {rows} end return rows",
     ],
-    ids=["long string", "large result"],
+    ids=["long string", "deep result"],
 )
 def test_script_that_fails_at_a_limit_that_redis_lacks_has_no_effect(client, ending):
     assert evaluate(client, "redis.call('SET', 'k', 1) " + ending).startswith("ERR")
