@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
+from itertools import accumulate
 
 from comity.store.compat.glob import MAX_COMPARISONS, longest_literal, matcher
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
+
+_RARE = 8
+"""If at most one of this many names has a pattern's literal part, it pays to search them as one text."""
+
+
+def _holding(literal: bytes, items: list[bytes], joined: bytes) -> list[bytes]:
+    """Return the items in which `literal` begins, given their concatenation."""
+    ends, found, at = list(accumulate(map(len, items))), [], 0
+    while (at := joined.find(literal, at)) >= 0:
+        number = bisect_right(ends, at)
+        found.append(items[number])
+        at = ends[number]
+    return found
 
 
 @lru_cache(maxsize=256)
@@ -41,9 +56,13 @@ class NameFilter:
         """Return the items that are kept. Each has a key's name from the offset `name_at` on."""
         # Looking for the pattern's literal part is several times faster than matching.
         if self._literal and len(joined := b"".join(items)) <= MAX_COMPARISONS:
-            if self._literal not in joined:
+            count = joined.count(self._literal)
+            if not count:
                 return []
-            items = list(filter(self._has_literal, items))
+            if count * _RARE <= len(items):
+                items = _holding(self._literal, list(items), joined)
+            else:
+                items = list(filter(self._has_literal, items))
         matches = self._matches
         try:
             return [item for item in items if matches(item[name_at:])]

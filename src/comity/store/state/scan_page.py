@@ -5,7 +5,7 @@ passing each through `WriteBackCache.walk_step`, and leaves the rest to that: de
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple, cast
@@ -22,6 +22,7 @@ from comity.store.values.records import decode_header
 MAX_HEAD_KEYS = 10_000
 MAX_HEAD_BYTES = 4 << 20
 """About the most keys that are treated together, and the size of their records."""
+_key_of = itemgetter(0)
 
 
 class PageWalk(NamedTuple):
@@ -49,15 +50,18 @@ def walk_page(
     if size >= max_bytes:
         keys, size = [], 0
     # Whether the page ends depends on the buckets of the last two keys, so these are never omitted.
-    kept = keys if names is None else names.select(keys[:-2], name_at) + keys[-2:]
+    kept = keys
+    if names is not None:
+        kept = names.select(keys[:-2], name_at) + keys[-2:]
+        held = [held[bisect_left(keys, key)] for key in kept]
     head = [
-        (key[place_at:], decode_header(record) if isinstance(record := held[key], bytes) else record)
-        for key in kept
+        (key[place_at:], decode_header(record) if isinstance(record, bytes) else record)
+        for key, (_, record) in zip(kept, held, strict=False)
     ]
 
     def rest() -> Iterator[tuple[bytes, Cell]]:
         resume = keys[-1] + b"\0" if keys else start
-        records = chain(ahead[bisect_left(ahead, resume, key=itemgetter(0)) :], cache.timed(stored))
+        records = chain(ahead[bisect_left(ahead, resume, key=_key_of) :], cache.timed(stored))
         is_wanted = None if names is None else names.select_one
         max_deleted = STEP_DELETED_KEYS + 2 * count
         yield from without_probe_keys(
@@ -70,17 +74,17 @@ def walk_page(
 
 def _head(
     cache: WriteBackCache, start: bytes, ahead: list[RecordOrGap]
-) -> tuple[list[bytes], dict[bytes, bytes | Cell]]:
-    """Return the first engine keys from `start` on as a flush would leave them, and their records or cells.
-    They are no more than `ahead` has, and end before any deleted key and any that may be the probe's.
+) -> tuple[list[bytes], Sequence[tuple[bytes, bytes | Cell]]]:
+    """Return the first engine keys from `start` on as a flush would leave them, and a list that begins with
+    the same keys, each with its record or cell. They are no more than `ahead` has, and end before any
+    deleted key and any that may be the probe's.
     """
-    held = cast("dict[bytes, bytes | Cell]", dict(ahead))
-    if ahead and ahead[-1][1] is None:
-        held.popitem()
-    keys, end = list(held), cache.family + FIRST_PLACE
+    has_gap = ahead and ahead[-1][1] is None
+    held = cast("Sequence[tuple[bytes, bytes | Cell]]", ahead[:-1] if has_gap else ahead)
+    keys, end = list(map(_key_of, held)), cache.family + FIRST_PLACE
     if keys and (cache.dirty or cache.flushing) and (unflushed := _unflushed_cells(cache, start, keys)):
-        held.update(unflushed)
-        keys = sorted(held)[: len(keys)]
+        held = sorted((dict(held) | unflushed).items(), key=_key_of)[: len(keys)]
+        keys = list(map(_key_of, held))
         end = min([end, *[key for key, cell in unflushed.items() if cell[VALUE] is None]])
     del keys[bisect_left(keys, end) :]
     return keys, held
