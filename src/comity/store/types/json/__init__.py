@@ -1,7 +1,8 @@
 """JSON documents, with the commands and replies of RedisJSON.
 
 `documents` parses and renders JSON text, `paths` selects values, and `stored` turns documents into values.
-The commands in `reads`, `writes`, `scalars` and `arrays` reach them through `access`.
+The commands in `reads`, `writes`, `scalars` and `arrays` reach them through `access`, which
+uses `members` to avoid decoding.
 """
 
 from __future__ import annotations

@@ -18,8 +18,10 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.types.elements import check_count, stepwise
 from comity.store.types.json import documents, paths, stored
+from comity.store.types.json.members import scalar_span
 from comity.store.types.json.paths import Matches, Path
 from comity.store.types.json.piecewise import decode_in_pieces
+from comity.store.types.json.selectors import VISITS_PER_STEP
 from comity.store.values.rows import RowsView
 from comity.store.values.value import JSON_DOCUMENT, Value
 
@@ -156,13 +158,21 @@ class Work:
 
 
 class Document:
-    """A command's decoded copy of a document."""
+    """A command's decoded copy of a document.
 
-    __slots__ = ("_holder", "_text_bytes", "work")
+    A command that only reads or replaces the matches of one path names it as `only_path`. If that leads to a
+    scalar, the rest may stay text. The counted work is the same, because it decides where log entries end.
+    """
 
-    def __init__(self, work: Work, text: bytes) -> None:
+    __slots__ = ("_holder", "_span", "_text", "_text_bytes", "work")
+
+    def __init__(self, work: Work, text: bytes, only_path: Path | None = None) -> None:
         work.decode(len(text))
         self.work = work
+        self._span = span = scalar_span(text, only_path.labels) if only_path and only_path.labels else None
+        self._text = text if span else b""
+        if span:
+            text = text[span[0] : span[1]]
         rows = work.ctx.rows
         is_long_read = isinstance(rows, RowsView)  # Nothing else lets the node work in between.
         self._holder = [decode_in_pieces(text, rows.report_progress) if is_long_read else stored.decode(text)]
@@ -170,13 +180,16 @@ class Document:
 
     @property
     def root(self) -> Any:
-        """The whole document."""
+        """The whole document, if there is no `only_path`."""
         return self._holder[0]
 
     def find(self, path: Path) -> Matches:
         """Return the matches of a path. The root has a parent too, so that it is replaced like any value."""
         if path.is_root:
             return Matches([self._holder], [0], [self.root], [0])
+        if self._span:
+            self.work.visit(VISITS_PER_STEP * len(path.steps))
+            return Matches([self._holder], [0], self._holder[:], [len(path.steps)])
         return path.find(self.root, self.work.visit, self._text_bytes)
 
     def places(self, matches: Matches) -> Iterator[tuple[Any, Any]]:
@@ -224,7 +237,10 @@ class Document:
 
     def render(self) -> bytes:
         """Return the text to store, or raise `LimitError`."""
-        text = documents.render(self.root)
+        text = documents.render(self._holder[0])
+        if self._span:
+            old = memoryview(self._text)
+            text = b"".join((old[: self._span[0]], text, old[self._span[1] :]))
         documents.check_size(text)
         self.work.encode(len(text))
         self.work.ctx.charge_bytes(len(text))
@@ -235,15 +251,17 @@ class Document:
         store(self.work.ctx, key, self.render())
 
 
-def open_document(ctx: CommandContext, key: bytes, work: Work | None = None) -> Document | None:
+def open_document(
+    ctx: CommandContext, key: bytes, only_path: Path | None = None, work: Work | None = None
+) -> Document | None:
     """Return the document at a key, or None if it is missing. `work` is what the command has done so far."""
     value = lookup(ctx, key)
-    return None if value is None else Document(work or Work(ctx), stored.text_of(value))
+    return None if value is None else Document(work or Work(ctx), stored.text_of(value), only_path)
 
 
-def open_existing(ctx: CommandContext, key: bytes) -> Document:
+def open_existing(ctx: CommandContext, key: bytes, only_path: Path | None = None) -> Document:
     """Return the document at a key, or raise `CommandError` if it is missing."""
-    document = open_document(ctx, key)
+    document = open_document(ctx, key, only_path)
     if document is None:
         raise CommandError(NO_KEY)
     return document
@@ -253,7 +271,7 @@ class Targets:
     """The matches of a path in an existing document, for a command that changes values of certain types."""
 
     def __init__(self, ctx: CommandContext, key: bytes, path: Path, types: tuple[type, ...]) -> None:
-        self.document = open_existing(ctx, key)
+        self.document = open_existing(ctx, key, path)
         self._key = key
         self._matches = self.document.find(path)
         is_suitable = [value.__class__ in types for value in self._matches.values]

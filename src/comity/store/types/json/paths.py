@@ -29,7 +29,16 @@ Charge = Callable[[int], None]
 class Path:
     """A parsed path. It never changes, so threads can share it."""
 
-    __slots__ = ("has_regexes", "is_definite", "is_legacy", "is_root", "may_overlap", "segments")
+    __slots__ = (
+        "has_regexes",
+        "is_definite",
+        "is_legacy",
+        "is_root",
+        "labels",
+        "may_overlap",
+        "segments",
+        "steps",
+    )
 
     def __init__(self, segments: tuple[Segment, ...], has_regexes: bool, is_legacy: bool) -> None:
         self.segments = segments
@@ -39,11 +48,20 @@ class Path:
         self.is_root = not segments
         self.is_definite = all(segment.only_step is not None for segment in segments)
         """Whether it consists of single names and indexes, and so has at most one match."""
+        self.steps: list[Any] = [segment.only_step for segment in segments] if self.is_definite else []
+        """The names and indexes of a definite path."""
+        self.labels = [
+            rendering.compact(step) + b":" if isinstance(step, str) else step for step in self.steps
+        ]
+        """The same, with the names as a document's text has them."""
         self.may_overlap = any(segment.descends or len(segment.selectors) > 1 for segment in segments)
         """Whether a match may repeat another, or lie inside another."""
 
     def find(self, document: Any, charge: Charge, text_bytes: int = 0) -> Matches:
         """Return the matches in the order of RFC 9535, or raise `CommandError`. See also `Walk`."""
+        if self.steps and (match := selectors.follow(self.steps, document)):
+            charge(selectors.VISITS_PER_STEP * len(self.steps))
+            return match
         walk = Walk(document, charge, text_bytes)
         try:
             return selectors.select(self.segments, document, walk)

@@ -67,7 +67,7 @@ def get(ctx: CommandContext, args: list[bytes]) -> bytes:
     texts, whitespace, reply_format = _parse_get(ctx, args)
     work = Work(ctx)
     named = {text: work.path(text) for text in texts}
-    document = open_document(ctx, args[1], work)
+    document = open_document(ctx, args[1], named[texts[0]] if len(named) == 1 else None, work)
     if document is None:
         return ctx.null
     if reply_format:
@@ -129,7 +129,7 @@ def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
                 work.add_to_reply(len(text))
                 text = text if path.is_legacy else b"[%b]" % text
             else:
-                text = _selected_text(Document(work, text), path, path.is_legacy)
+                text = _selected_text(Document(work, text, path), path, path.is_legacy)
         parts.append(ctx.null if text is None else bulk(text))
     return array(parts)
 
@@ -169,7 +169,7 @@ def _without_key(ctx: CommandContext, path: Path, error: bytes = NO_KEY) -> byte
 def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.TYPE: return the types of values. RESP3 has the reply inside one more array."""
     path, reply = path_argument(ctx, args), ctx.null
-    if document := open_document(ctx, args[1]):
+    if document := open_document(ctx, args[1], path):
         reply = _describe(document, path, lambda _, value: bulk(_TYPE_NAMES[type(value)]), needs_match=False)
     return reply if ctx.protocol == 2 else array([reply])
 
@@ -184,7 +184,7 @@ def _string_length(work: Work, value: Any) -> bytes | None:
 def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.STRLEN: return the lengths of strings, in bytes."""
     path = path_argument(ctx, args)
-    if document := open_document(ctx, args[1]):
+    if document := open_document(ctx, args[1], path):
         return _describe(document, path, _string_length, WRONG_MATCH % b"string")
     return _without_key(ctx, path)
 
@@ -196,7 +196,7 @@ def _length_of(kind: type[Sized]) -> Describe:
 def arrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.ARRLEN: return the lengths of arrays."""
     path = path_argument(ctx, args)
-    if document := open_document(ctx, args[1]):
+    if document := open_document(ctx, args[1], path):
         return _describe(document, path, _length_of(list), NO_MATCH % b"not an array")
     return _without_key(ctx, path)
 
@@ -204,7 +204,7 @@ def arrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 def objlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.OBJLEN: return the numbers of members of objects."""
     path = path_argument(ctx, args)
-    if document := open_document(ctx, args[1]):
+    if document := open_document(ctx, args[1], path):
         return _describe(document, path, _length_of(dict), WRONG_MATCH % b"object", needs_match=False)
     return _without_key(ctx, path, NO_MATCH % b"not an object")
 
@@ -221,7 +221,7 @@ def _member_names(work: Work, value: Any) -> bytes | None:
 def objkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.OBJKEYS: return the names of the members of objects."""
     path = path_argument(ctx, args)
-    if document := open_document(ctx, args[1]):
+    if document := open_document(ctx, args[1], path):
         return _describe(document, path, _member_names, NO_MATCH % b"not an object", needs_match=False)
     return _without_key(ctx, path)
 
@@ -229,7 +229,7 @@ def objkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
 def resp(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.RESP: return values as nested RESP arrays."""
     path = path_argument(ctx, args)
-    document = open_document(ctx, args[1])
+    document = open_document(ctx, args[1], path)
     return ctx.null if document is None else _describe(document, path, replies.as_nested_arrays)
 
 
@@ -260,7 +260,7 @@ def arrindex(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise arity_error(args[0])
     path, wanted = parse_path(ctx, args[2]), json_argument(ctx, args[3])
     start, stop = [*map(arguments.integer, args[4:]), 0, 0][:2]
-    document = open_document(ctx, args[1])
+    document = open_document(ctx, args[1], path)
     if document is None:
         raise CommandError(NO_PATH)
 

@@ -19,7 +19,9 @@ MAX_VISITS = 4_000_000
 """The values that a path may visit in any document."""
 FREE_VISITS, VISITS_PER_BYTE = 100_000, 4
 """A smaller document has a lower limit, so that a path whose matches multiply is rejected quickly."""
-VISITS_PER_SEGMENT = 4
+VISITS_PER_SEGMENT, VISITS_PER_MATCH = 4, 2
+VISITS_PER_STEP = VISITS_PER_SEGMENT + 1 + VISITS_PER_MATCH
+"""What `select` counts for a single name or index that matches."""
 MAX_MATCHES = 1_000_000
 """The values that a path, or any beginning of it, may match."""
 VISITS_PER_CHARGE = 8192
@@ -202,6 +204,19 @@ def select(segments: Iterable[Segment], start: Any, walk: Walk) -> Matches:
     return Matches(parents, steps, values, depths)
 
 
+def follow(steps: Sequence[Any], start: Any) -> Matches | None:
+    """Return the match of some names and indexes, as `select` would, or None if they match nothing."""
+    parent, step, value = None, None, start
+    for wanted in steps:
+        parent, step = value, wanted
+        if parent.__class__ is list and step.__class__ is int and -len(parent) <= step < len(parent):
+            step %= len(parent)
+        elif parent.__class__ is not dict or step not in parent:
+            return None
+        value = parent[step]
+    return Matches([parent], [step], [value], [len(steps)])
+
+
 def _step_of(selector: Selector) -> str | int | None:
     return selector.step if isinstance(selector, Child) else None
 
@@ -209,7 +224,7 @@ def _step_of(selector: Selector) -> str | int | None:
 def _count_matches(earlier: int, count: int, walk: Walk) -> None:
     if earlier + count > MAX_MATCHES:
         raise LimitError(TOO_MANY_MATCHES)
-    walk.visit(2 * count)
+    walk.visit(VISITS_PER_MATCH * count)
 
 
 # -- filters

@@ -68,7 +68,7 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return OK
     if value is None:
         raise CommandError(NOT_AT_ROOT)
-    document = Document(Work(ctx), stored.text_of(value))
+    document = Document(Work(ctx), stored.text_of(value), path)
     if not _set_values(document, path, new, condition):
         return ctx.null
     document.save(key)
