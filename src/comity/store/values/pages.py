@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import repeat
+from struct import Struct
 
 from comity.store.values.tree import Tree
 
-
-def _key(number: int) -> bytes:
-    return number.to_bytes(4, "big")
+_key = Struct(">I").pack
+"""Returns the key of a page, given its number."""
 
 
 class Pages(dict[int, bytes | bytearray]):
@@ -30,10 +30,15 @@ class Pages(dict[int, bytes | bytearray]):
         page = self[number] = (self._tree.get(_key(number)) if self._tree is not None else None) or b""
         return page
 
-    def set_bit(self, position: int) -> None:
-        """Set a bit. The bits of a byte count from the lowest."""
-        number, offset = divmod(position >> 3, self._page_bytes)
-        self._writable(number, offset + 1)[offset] |= 1 << (position & 7)
+    def set_bits(self, positions: Iterable[int]) -> None:
+        """Set bits. The bits of a byte count from the lowest."""
+        changed, page_bytes = self.changed, self._page_bytes
+        for position in positions:
+            number, offset = divmod(position >> 3, page_bytes)
+            page = changed.get(number)
+            if page is None or offset >= len(page):
+                page = self._writable(number, offset + 1)
+            page[offset] |= 1 << (position & 7)
 
     def overwrite(self, start: int, data: bytes) -> None:
         """Replace the bytes from offset `start` with `data`."""

@@ -189,7 +189,7 @@ def test_pages_hold_the_same_bytes_as_a_plain_array(edits):
         pages.overwrite(start, bytes([byte]) * size)
         model[start : start + size] = bytes([byte]) * size
         if byte == 2:
-            pages.set_bit(size * 37)
+            pages.set_bits([size * 37])
             model[size * 37 // 8] |= 1 << size * 37 % 8
         pages.write_to(tree)
     assert read_bytes(tree, PAGE_BYTES, 3, len(model)) == model[3:]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from decimal import ROUND_HALF_EVEN, Context
 from functools import lru_cache
+from itertools import starmap
 from math import ceil
 from struct import Struct
 from typing import NamedTuple
@@ -43,6 +44,7 @@ _FILTER = Struct("<QIII")
 """The number of items, the number of layers, the option flags and the expansion."""
 _LAYER = Struct("<QQQddIQB")
 """The size in bytes, the fields of `Layer`, and a byte that only filters from before RedisBloom 2.2 use."""
+_LAYER_FIELDS = Struct("<8xQQddIQx")
 
 OLD_FILTER = "the Bloom filter was created by a RedisBloom older than 2.2"
 TOO_LARGE = f"the Bloom filter is larger than {MAX_FILTER_BYTES} bytes"
@@ -126,7 +128,7 @@ def _is_valid(layer: Layer) -> bool:
 
 def decode_header(data: bytes) -> Header:
     """Decode the output of `Header.encode`."""
-    layers = [Layer._make(fields[1:-1]) for fields in _LAYER.iter_unpack(data[_FILTER.size :])]
+    layers = list(starmap(Layer, _LAYER_FIELDS.iter_unpack(data[_FILTER.size :])))
     _, _, options, expansion = _FILTER.unpack_from(data)
     return Header(options, expansion, layers)
 

@@ -7,6 +7,8 @@ tree holds the bits of all layers, one after the other, as `values.pages`.
 
 from __future__ import annotations
 
+from itertools import count, islice
+
 from comity.store.errors import LimitError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.context import CommandContext
@@ -18,6 +20,7 @@ from comity.store.types.bloom_filters.header import (
     PAGE_BYTES,
     TIGHTENING_RATIO,
     Header,
+    Layer,
     decode_header,
     new_layer,
 )
@@ -82,11 +85,11 @@ class BloomFilter:
                 return None
             self.add_layer(last.capacity * self.header.expansion, last.error_rate * TIGHTENING_RATIO)
             last = layers[-1]
-        start = self._end_bit - last.bits
-        for number in range(last.hashes):
-            self.pages.set_bit(start + (first + number * step & _WORD) % last.bits)
-        self._probes += last.hashes
-        layers[-1] = last._replace(items=last.items + 1)
+        bits, items, error_rate, bits_per_item, hashes, capacity = last
+        start = self._end_bit - bits
+        self.pages.set_bits([start + (each & _WORD) % bits for each in islice(count(first, step), hashes)])
+        self._probes += hashes
+        layers[-1] = Layer(bits, items + 1, error_rate, bits_per_item, hashes, capacity)
         return True
 
     def add_layer(self, capacity: int, error_rate: float) -> None:
