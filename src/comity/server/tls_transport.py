@@ -110,7 +110,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _decrypt(self, data: bytes) -> tuple[bytes, bool]:
         """Return the plaintext of the records that `data` completes, and whether the other end has closed."""
-        incoming, pieces = self._incoming, list[bytes]()
+        incoming = self._incoming
+        pieces: list[bytes] = []
         rest = data if len(data) <= BUFFER_BYTES else memoryview(data)
         in_handshake = self._stage is _Stage.HANDSHAKE
         while True:

@@ -69,7 +69,7 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
     except msgspec.MsgspecError:
         raise CommandError(MALFORMED) from None
-    if not all(starmap(ctx.unchanged, watches)):
+    if watches and not all(starmap(ctx.unchanged, watches)):
         return ctx.null_array
     if ctx.format < WITH_WHOLE_REQUESTS:
         return _exec_within_budgets(ctx, commands)

@@ -61,7 +61,8 @@ class RecordReader:
 
     def attempt(self, work: Callable[[], object]) -> list[bytes]:
         """Run `work`. Return the records for whose lack it was abandoned, or none if it has finished."""
-        outer, missed = (self.is_attempt, self.missed), list[bytes]()
+        outer = self.is_attempt, self.missed
+        missed: list[bytes] = []
         self.is_attempt, self.missed = True, missed
         try:
             work()

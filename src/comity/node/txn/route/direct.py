@@ -160,7 +160,7 @@ class DirectTransactions(Stage):
             self.context.work_taken_ns = now_ns
         publishes, requests = not all(map(_is_direct, infos)), []
         for connection, commands, size, last in arrivals:
-            queued = [*zip(infos, commands, strict=True)]
+            queued = [*zip(infos, commands)]  # noqa: B905 - slower
             if (
                 connection.login.needs_acl_check
                 and not (
