@@ -10,6 +10,7 @@ from typing import Any
 
 from benchmarks.cliffs.connection import Command
 from benchmarks.cliffs.servers import KEYS, VALUE, Server
+from comity.placement.slots import SLOTS, slot_of
 
 Steps = Generator[Sequence[Command], Any, None]
 Operation = Callable[[Server, int, int], Steps]
@@ -17,6 +18,7 @@ Operation = Callable[[Server, int, int], Steps]
 
 RECONNECT: Sequence[Command] = [("RECONNECT",)]
 """The step that replaces the client's connection."""
+
 LIMITER = """local hits = redis.call('INCR', KEYS[1])
 if hits == 1 then redis.call('PEXPIRE', KEYS[1], 600000) end
 return hits"""
@@ -46,6 +48,11 @@ def single(command: Callable[[Server], Command], length: int | None = None) -> O
 plain_set = single(lambda server: ("SET", server.key(), VALUE))
 plain_get = single(lambda server: ("GET", server.key()))
 mget = single(lambda _: ("MGET", *[f"key:{n}" for n in random.sample(range(KEYS), 100)]), 100)
+_SPREAD_KEYS = [
+    next(f"key:{n}" for n in range(KEYS) if slot_of(b"key:%d" % n) * 4 // SLOTS == shard)
+    for shard in range(4)
+]
+mget_of_four_shards = single(lambda _: ("MGET", *_SPREAD_KEYS), 4)
 hset = single(lambda _: ("HSET", f"h:{random.randrange(2000)}", f"f{random.randrange(10)}", next(serial)))
 limiter = single(lambda server: ("EVALSHA", LIMITER_SHA, 1, "limit:" + server.key()))
 hot_limiter = single(lambda _: ("EVALSHA", LIMITER_SHA, 1, "limit"))

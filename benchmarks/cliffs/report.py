@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 
 from benchmarks.cliffs.load import Sample
-from benchmarks.cliffs.rows import MAX_REGRESSION, Row
+from benchmarks.cliffs.rows import Row
 
 Rounds = Sequence[Mapping[str, Sample]]
 """The samples of one row: for each round, those of the systems that completed it."""
@@ -26,7 +26,7 @@ def ratio(rounds: Rounds, other: str, field: str = "cpu_us") -> float | None:
 
 def misses(row: Row, rounds: Rounds, *, with_goal: bool = False) -> list[str]:
     """Describe a regression and a missed goal. Without an earlier build, nothing is judged."""
-    limits = [("all nodes", "cpu_us", MAX_REGRESSION)]
+    limits = [("all nodes", "cpu_us", row.max_regression)]
     if with_goal:
         limits.append(("the busiest node", "busiest_us", row.goal))
     return [

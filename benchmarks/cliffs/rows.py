@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from benchmarks.cliffs import job_queue, operations, settings
@@ -18,6 +19,8 @@ LARGE_VALUE = random.Random(0).randbytes(100_000)
 HUNDRED = [f"element-{n:08}" for n in range(100)]
 MAX_REGRESSION = 1.15
 """The most CPU time that all nodes together may take in any row, as a multiple of the earlier build's."""
+ATOMIC_READ_COST = 2.5
+"""The same for a read across shards, which takes a second round to be atomic. Before 0.8.0 it took one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,8 @@ class Row:
     """The number of clients, or 0 for that of --clients."""
     goal: float = MAX_REGRESSION
     """The most CPU time that the busiest node may take, as a multiple of release 109c340b's."""
+    max_regression: float = MAX_REGRESSION
+    """See `MAX_REGRESSION`."""
     runs_last: bool = False
     """Whether other rows would pay for this one's compactions."""
 
@@ -67,6 +72,14 @@ ROWS = (
     Row("production: web mix", operations.web_mix, cluster=production),
     *_set_and_get("16 shards", cluster=sharded),
     Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100"),
+    Row(
+        "4 shards: MGET 4, 1 client",
+        operations.mget_of_four_shards,
+        cluster=partial(sharded, shards=4),
+        clients=1,
+        goal=ATOMIC_READ_COST,
+        max_regression=ATOMIC_READ_COST,
+    ),
     Row("16 shards: MULTI, 2 SETs", operations.transaction, cluster=sharded, peers_as="MULTI, 2 SETs"),
     Row(
         "eviction: SET of a new key",

@@ -198,10 +198,10 @@ def production(program: Program, port: int) -> Iterator[Server]:
 
 
 @contextmanager
-def sharded(program: Program, port: int) -> Iterator[Server]:
-    """Run comity with a keyspace of 16 shards, which is used through one node as by an ordinary client."""
+def sharded(program: Program, port: int, shards: int = 16) -> Iterator[Server]:
+    """Run comity with a keyspace of several shards, which an ordinary client uses through one node."""
     with comity(program, port) as server:
-        server.change("KEYSPACE", "CREATE", "key", "SHARDS", 16)
+        server.change("KEYSPACE", "CREATE", "key", "SHARDS", shards)
         server.wait_for_even_leaders("key")
         yield server
 

@@ -437,7 +437,7 @@ def _command_lines(explained: Mapping[str, Any]) -> list[str]:
         for group in commands[what]:
             lines += _wrapped(f"{label}: {' '.join(group['names'])}: {group['reason']}", "  ")
     note = (
-        "MGET, EXISTS, TOUCH, DEL and UNLINK are not atomic across shards or keyspaces: each key has the "
-        "guarantees of its own keyspace. By default, FLUSHALL spares named keyspaces."
+        "Across shards or keyspaces, MGET, EXISTS, TOUCH, DEL and UNLINK are atomic only if they are "
+        "linearizable and a transaction could use their keys. By default, FLUSHALL spares named keyspaces."
     )
     return [*lines, *_wrapped(note, "  ")]

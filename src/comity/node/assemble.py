@@ -151,6 +151,7 @@ from comity.node.txn.route.cross_shard import CrossShardRouter
 from comity.node.txn.route.direct import DirectTransactions
 from comity.node.txn.route.exec import ExecRouter
 from comity.node.txn.route.multi import MultiQueue
+from comity.node.txn.route.multi_key import MultiKeyRouter
 from comity.node.txn.route.pipelines import PipelineCombiner
 from comity.node.txn.route.scripts import ScriptRouter
 from comity.node.txn.route.watch import WatchCommands
@@ -402,6 +403,7 @@ class Components:
         )
         self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
+        self.multi_key = MultiKeyRouter(*stage, self.scatter_gather, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         views = ViewExecutor(*stage)
         self.direct_transactions = DirectTransactions(*stage, views, nested)
@@ -628,6 +630,7 @@ class Components:
             scripts=self.script_router,
             blocking=self.blocked_clients,
             cross_shard=self.cross_shard,
+            multi_key=self.multi_key,
             scatter_gather=self.scatter_gather,
             databases=self.databases,
             flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather, self.recorder),

@@ -64,6 +64,8 @@ which case it dequeues them without checking each.
 """
 MAX_CLOCK_CHECKED_COMMANDS = 64
 """The most commands in a request while its log's time is ahead. Each request checks that many in advance."""
+MULTI_KEY_COMMANDS = frozenset({"mget", "exists", "touch", "del", "unlink"})
+"""The commands that scatter-gather could split, but that are atomic wherever a transaction would be."""
 
 Outcome = ClientRequest | bytes | None
 """What becomes of the first queued command: a request that has taken it from the queue, an error for
@@ -88,6 +90,8 @@ class Executors:
     """Runs the commands that may block, such as BLPOP."""
     cross_shard: Executor
     """Runs, atomically, a command whose keys are in several groups."""
+    multi_key: Executor
+    """Runs the `MULTI_KEY_COMMANDS` across groups: atomically if it can, otherwise by scatter-gather."""
     scatter_gather: ScatterGather
     """Splits a command or a pipeline into independent parts, one for each group."""
     databases: Databases
@@ -338,6 +342,11 @@ class Dispatcher:
             group = self.owning_group(connection, info, args)
             if group is self.router.multi_group_placeholder and self._can_run_across_groups(connection, info):
                 return self._dequeue_alone(connection, self.executors.cross_shard, info)
+            if group is self.executors.scatter_gather and info.name in MULTI_KEY_COMMANDS:
+                outcome = self._admit_to_group(connection, group, info, args)
+                if isinstance(outcome, ClientRequest):
+                    outcome.executor = self.executors.multi_key
+                return outcome
         return self._admit_to_group(connection, group, info, args)
 
     def _can_run_across_groups(self, connection: Connection, info: CommandInfo) -> bool:

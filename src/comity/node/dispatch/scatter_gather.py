@@ -14,7 +14,7 @@ If a pipeline with writes has large replies all the same, its parts stop, and th
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -344,16 +344,22 @@ class ScatterGather(GroupHandle):
 
     # -- splitting
 
+    def positions_by_group(
+        self, request: ClientRequest, keys: Sequence[bytes]
+    ) -> dict[GroupHandle, list[int]]:
+        """Return the positions of each group's keys among those of a request."""
+        found: dict[GroupHandle, list[int]] = defaultdict(list)
+        for position, group in enumerate(self.router.tables[request.connection.database].route_keys(keys)):
+            found[group].append(position)
+        return found
+
     def _split_by_key(self, request: ClientRequest) -> list[SubRequest]:
         """Split a multi-key command into one sub-request for each group that owns some of its keys."""
         args = request.commands[0]
         name, keys = args[0], keys_of(request.info.command, args)
         rest = args[1 + len(keys) :]
-        found: dict[GroupHandle, list[int]] = defaultdict(list)
-        for position, group in enumerate(self.router.tables[request.connection.database].route_keys(keys)):
-            found[group].append(position)
         parts = []
-        for group, positions in found.items():
+        for group, positions in self.positions_by_group(request, keys).items():
             chosen = map(keys.__getitem__, positions)
             if request.mode == READ and (reader := self._local_reader(request.connection, group)):
                 parts.append(SubRequest(group, reader, 1, positions, local_read=[name, *chosen, *rest]))
@@ -454,22 +460,26 @@ class ScatterGather(GroupHandle):
         part.replies += replies
 
     def _discards(self, fan_out: FanOut, reply_bytes: int) -> bool:
-        """Return whether a large read has to wait, because other requests fill the buffer."""
+        """Drop a large read's replies and return True, if other requests fill the buffer."""
         if fan_out.is_discarded:
             return True
-        request, others = fan_out.request, self.buffered_bytes - fan_out.shared_bytes
-        if not others:
+        if not self.must_wait_for_room(fan_out.request, reply_bytes, fan_out.shared_bytes):
+            return False
+        self.buffered_bytes -= fan_out.shared_bytes
+        fan_out.shared_bytes, fan_out.is_discarded = 0, True
+        for part in fan_out.parts:
+            part.replies[:] = [RETRY_LATER] * len(part.replies)
+        return True
+
+    def must_wait_for_room(self, request: ClientRequest, reply_bytes: int, own_bytes: int = 0) -> bool:
+        """Return whether a read that has `own_bytes` in the buffer may add no reply of this size now."""
+        if self.buffered_bytes == own_bytes:
             return False
         if self.clients.output_room.is_called(request.sender):
             room = self.context.bounds.waiting_bytes
         else:
-            room = self._repeatable_bytes() // (1 if fan_out.reply_bytes + reply_bytes <= MEDIUM_BYTES else 2)
-        if self.buffered_bytes + reply_bytes <= room or not self.clients.may_wait_for_room(request):
-            return False
-        self.buffered_bytes, fan_out.shared_bytes, fan_out.is_discarded = others, 0, True
-        for part in fan_out.parts:
-            part.replies[:] = [RETRY_LATER] * len(part.replies)
-        return True
+            room = self._repeatable_bytes() // (1 if own_bytes + reply_bytes <= MEDIUM_BYTES else 2)
+        return self.buffered_bytes + reply_bytes > room and self.clients.may_wait_for_room(request)
 
     def _repeatable_bytes(self) -> int:
         """Return the room of the reads that can run again. They leave the rest to replies that cannot."""

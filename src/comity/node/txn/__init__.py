@@ -17,8 +17,8 @@ can are executed by the groups, during the commit. Groups also check the version
       the same, if it is small and whole      -            -            route/direct
     script in one group, or MULTI with one    replica      read_sets    one_group
       the same, if it writes nothing          replica      read_only    -
-    MSET, or MULTI with a group per command   -            -            coordinator
-      the same, if it only reads              -            lock_free    -
+    MSET, DEL, MULTI with a group per command -            -            coordinator
+      the same if it only reads, or MGET      -            lock_free    -
     anything else in several groups           fetched      read_sets    coordinator
       the same, if it writes nothing          fetched      lock_free    -
 

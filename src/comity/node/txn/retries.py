@@ -7,6 +7,7 @@
     a replica failed to answer a read       likewise
     it could not run on a view              it is routed again, to another path
     it takes a job at a stopping node       `WorkerGrace` refuses it
+    it is an MGET or the like, past a limit it runs in parts, which are not atomic
     a watched key has changed               EXEC replies null
     any other error                         the client gets it
 
@@ -22,6 +23,7 @@ from functools import partial
 
 from comity.formats import phrases, resp
 from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.outage import is_outage_error
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.flushes.destructive import DestructiveRecorder
 from comity.node.groups.base import GroupHandle
@@ -135,6 +137,8 @@ class Retries:
             self.order.accept(txn)
             self.order.requeue(txn, park=False)
             self.refuse_script(connection)
+        elif txn.run_in_parts is not None and not is_outage_error(reason):
+            txn.run_in_parts(txn)
         else:
             self.order.send(txn, resp.null_array(connection.protocol) if reason == CHANGED else reason)
 
@@ -226,7 +230,9 @@ class Retries:
         self, txn: Transaction, vote: bytes, can_reexecute: bool, is_external: bool = False
     ) -> bool:
         """Return whether to retry a transaction that `vote` has aborted. If not, it has ended."""
-        if vote == FORGOTTEN:
+        if vote == FORGOTTEN and txn.is_repeatable:
+            vote = REFUSED
+        elif vote == FORGOTTEN:
             self.order.send(txn, txn.unknown_reply or INDETERMINATE)
             return False
         txn.discard_run()
@@ -293,7 +299,8 @@ class Retries:
         """Fail a transaction at its deadline. If it `is_prepared`, its groups may yet commit it."""
         if not txn.request.done:
             unprepared = HELD if txn.is_attempt else CONTENTION_ERROR
-            self.order.send(txn, INDETERMINATE if is_prepared else unprepared)
+            prepared = NO_QUORUM if txn.is_repeatable else INDETERMINATE
+            self.order.send(txn, prepared if is_prepared else unprepared)
 
     def give_up_on_replica(self, txn: Transaction, may_commit: bool) -> None:
         """Answer a transaction that is still queued or in flight. It gets no further attempt."""

@@ -71,6 +71,10 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether the script was taken from its connection's queue behind another; see `ReplyOrder`."""
     is_attempt: bool = False
     """Whether this is one attempt of a blocking command, which makes its own retries."""
+    is_repeatable: bool = False
+    """Whether this is a plain read, whose client is never told of an unknown outcome."""
+    run_in_parts: Callable[[Transaction], None] | None = None
+    """Takes over a command that needs no transaction, if a limit of transactions stops it."""
     is_long: bool = False
     """Whether the transaction has to run in slices; see `long_scripts`."""
     is_given_up: bool = False

@@ -35,7 +35,12 @@ REQUESTS = {
     "read": ("HGETALL @h", "ZSCORE @z member"),
     "write": ("GETSET @none #", "ZINCRBY @z 1 member", "ZPOPMIN @z"),
     "transaction": ("MULTI; INCR @a; GET @none; EXEC", "MULTI; INCR @b; HGETALL @h; ZPOPMIN @z; EXEC"),
-    "several keys": ("MGET @a @b @none", "MSET @a 1# @b 1# @none 1#", f"EVAL {_SCRIPT} 2 @a @none"),
+    "several keys": (
+        "MGET @a @b @none",
+        "MSET @a 1# @b 1# @none 1#",
+        f"EVAL {_SCRIPT} 2 @a @none",
+        "JSON.MGET @a @b @none $",
+    ),
     "any number of keys": ("EXISTS @a", "DEL @a"),
     "once": ("CLIENT ONCE client# % GETSET @none #",),
     "other": ("BZPOPMIN @z 1", "INCR @a; GET @none; HGETALL @h"),

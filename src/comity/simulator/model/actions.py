@@ -300,6 +300,12 @@ class _Session:
                 self._expect(NO_PERMISSION)
         self._add([words], reply)
 
+    def _may_run_in_parts(self, name: bytes) -> bool:
+        """Return whether each shard may execute its keys of a command at another instant."""
+        if allowed.BACKEND in self._history.causes:
+            return name in _SUMMED or name in _GATHERED
+        return name == b"JSON.MGET"
+
     def _add_command(self, words: Words, reply: bytes | None) -> None:
         """Add a command, in parts if it is not atomic across shards."""
         inner, database, shard_of = without_once(words), self._state.database, self._history.shard_of
@@ -320,7 +326,7 @@ class _Session:
             for covered in shards.values():
                 self._add([words], reply, flushed=frozenset(covered))
             return
-        elif len(positions) > 1 and (name in _SUMMED or name in _GATHERED):
+        elif len(positions) > 1 and self._may_run_in_parts(name):
             for part in positions.values():
                 commands = [[name, *(keys[at] for at in part), *inner[1 + len(keys) :]]]
                 if name in _SUMMED:

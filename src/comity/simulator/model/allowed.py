@@ -3,8 +3,9 @@
 `generated.differences` says how two replies may differ. This module has the errors that mean "not executed"
 or "unknown". The manual's other differences are in the steps of the model that they concern:
 
-- Across shards, MGET, JSON.MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a
-  pipeline's plain commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
+- Across shards, JSON.MGET, flushes and listings are not atomic, and a pipeline's plain commands may overtake
+  each other. Nor is FLUSHALL atomic across databases, or MGET, EXISTS, TOUCH, DEL and UNLINK across the
+  shards of an external backend. See `actions`.
 - A search reads each shard at one instant, but not all at the same one. See `full_scan`.
 - An aggregation reads a shard in batches, and scores may use earlier statistics. See `scans`.
 - A command that overlaps the creation or removal of an index may find it or not. See `indexes`.

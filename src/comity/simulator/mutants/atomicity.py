@@ -16,6 +16,7 @@ from comity.node.dispatch import catalogue_lease
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.lua.memory import OomCheck
+from comity.node.txn.route.multi_key import MultiKeyRouter
 from comity.node.txn.validate import read_only, read_sets
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.command import Command
@@ -127,6 +128,12 @@ MUTANTS = (
         "A cross-shard transaction validates its watched keys, but does not lock them",
         "A watched key stays unchanged until the transaction is decided",
         (two_phase, "_are_unchanged", check_and_forget_watches),
+    ),
+    _mutant(
+        "multi-key-in-parts",
+        "Each shard executes its keys of an MGET or a DEL at another instant",
+        "MGET, EXISTS, TOUCH, DEL and UNLINK are atomic across shards",
+        (MultiKeyRouter, "_may_be_atomic", always(False)),
     ),
     _mutant(
         "fcall-runs-replaced-code",

@@ -19,7 +19,7 @@ from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
-from comity.simulator.rounds.themes import with_themes
+from comity.simulator.rounds.themes import with_multi_key_commands, with_themes
 from comity.simulator.rounds.thresholds import (
     FIRST_BATCH_ROWS,
     INDEXING_THRESHOLDS,
@@ -75,7 +75,7 @@ def generated_case(
     settings, faults = draw_environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_harsh)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
     has_proxies = stream.chance(0.35)
-    keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
+    keyspaces, prefixes, has_shards = _keyspaces(stream, protocol, has_proxies)
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
     features = with_documents(SeededRng(seed, "generated documents"), features, searches)
     if prefixes != ("",):
@@ -113,8 +113,7 @@ def generated_case(
         rounds = _with_readers(SeededRng(seed, "generated readers"), features, rounds)
         rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
     else:
-        in_all_keyspaces = replace(features, prefixes=prefixes)
-        rounds = with_themes(SeededRng(seed, "generated themes"), in_all_keyspaces, rounds, NODES, feeds)
+        rounds = _with_all_themes(seed, replace(features, prefixes=prefixes), rounds, feeds, has_shards)
     case = Case(
         seed=seed,
         protocol=protocol,
@@ -125,6 +124,15 @@ def generated_case(
         rounds=rounds,
     )
     return with_storage_swarm(case, () if limits_memory else CHECKSUM_DAMAGE_KINDS)  # A repair restarts.
+
+
+def _with_all_themes(
+    seed: int, features: Features, rounds: tuple[Round, ...], feeds: bool, has_shards: bool
+) -> tuple[Round, ...]:
+    rounds = with_themes(SeededRng(seed, "generated themes"), features, rounds, NODES, feeds)
+    if not has_shards:
+        return rounds
+    return with_multi_key_commands(SeededRng(seed, "generated multi-key commands"), features, rounds, NODES)
 
 
 def with_slow_hardware(case: Case) -> Case:
@@ -275,15 +283,21 @@ def _alter(name: str, protocol: str, *options: object) -> Step:
     return command("KEYSPACE", "ALTER", name, "REPLICATION", protocol, *options)
 
 
-def _keyspaces(stream: SeededRng, protocol: str, has_proxies: bool) -> tuple[list[Step], tuple[str, ...]]:
-    """Return the commands that lay out database 0, and the prefixes of keys that suit the layout."""
+def _keyspaces(
+    stream: SeededRng, protocol: str, has_proxies: bool
+) -> tuple[list[Step], tuple[str, ...], bool]:
+    """Return the commands that lay out database 0, the prefixes of keys that suit the layout, and whether
+    those keys are in several groups.
+    """
     replicas = ("REPLICAS", NODES - has_proxies)
     layout = stream.pick(("one group", "one group", "shards", "keyspace", "keyspace"))
     if layout == "keyspace" or protocol != "raft":  # The keyspace `default` always uses Raft.
         shards = ("SHARDS", 2 if layout == "shards" else stream.pick((1, 1, 2)))
         create = command("KEYSPACE", "CREATE", "t", "REPLICATION", protocol, *replicas, *shards)
-        return [create], ("", "t:") if layout == "keyspace" else ("t:",)
-    return [_alter("default", protocol, *replicas, "SHARDS", 2)] if layout == "shards" else [], ("",)
+        return [create], ("", "t:") if layout == "keyspace" else ("t:",), layout != "one group"
+    if layout == "shards":
+        return [_alter("default", protocol, *replicas, "SHARDS", 2)], ("",), True
+    return [], ("",), False
 
 
 def _feed_settings(stream: SeededRng, features: Features, has_keyspace: bool) -> list[Step]:

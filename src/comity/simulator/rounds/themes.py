@@ -102,6 +102,18 @@ def with_shared_collection(
     return tuple(result)
 
 
+def with_multi_key_commands(
+    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int
+) -> tuple[Round, ...]:
+    """Give the last round but one the theme `multi_key_commands`, under the rules of `with_themes`."""
+    if len(rounds) < 3:
+        return tuple(rounds)
+    *earlier, themed, last = rounds
+    unchecked = [session for session in themed.sessions if not session.is_checked]
+    sessions = _Themes(stream, features, nodes).multi_key_commands()
+    return (*earlier, replace(themed, sessions=(*sessions, *unchecked)), last)
+
+
 class _Themes:
     """Each public method returns the sessions of one round."""
 
@@ -142,6 +154,29 @@ class _Themes:
         reads = self._read(kind, first), self._read(kind, second)
         choices: list[Step] = [Transaction(reads), Script(reads, (first, second)), self._write(kind, first)]
         return self._stream.pick([*choices, reads[0]])
+
+    def multi_key_commands(self) -> list[Session]:
+        """Clients set, remove and read two keys together, so none may find only one of them changed. In some
+        rounds one client sets them in turn, and a read must not see only the later write.
+        """
+        stream, keys = self._stream, self._distant_keys("together")
+        in_turn = stream.chance(0.3)
+
+        def on_both(*names: str) -> Step:
+            return command(stream.pick(names), *stream.shuffled(keys), *stream.pick(([], [], keys[:1])))
+
+        def store() -> Step:
+            value = next(self._serials)
+            return command("MSET", *(word for key in keys for word in (key, value)))
+
+        def change() -> Step:
+            return on_both("DEL", "UNLINK") if stream.chance(0.6) else store()
+
+        return self._sessions(
+            [self._write("string", keys[at % 2]) if in_turn else store() for at in range(6)],
+            [change() for _ in range(6)],
+            [on_both("MGET", "MGET", "EXISTS", "TOUCH") for _ in range(12)],
+        )
 
     def crossed_listings(self) -> list[Session]:
         """Each client lists the keys and then creates one. Unless a commit notices new keys, two

@@ -52,6 +52,8 @@ OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
 TIMEOUT_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between checks for transactions that have passed the request deadline."""
+MAX_APPLY_WAIT_NS = 300 * MILLISECOND_NS
+"""The longest that `CommitPlan.awaits_unlock` delays a reply, as when a group has just lost its leader."""
 NARROW_BATCHES_NS = 250 * MILLISECOND_NS
 """After an abort, transactions share a batch only if they have the same groups, for this long. One conflict
 aborts a whole batch, so large ones do not pay under contention.
@@ -88,6 +90,8 @@ class TxnCoordinator(Stage):
     """The batches of this node's transactions whose two-phase commit has started and has no outcome yet."""
     _batches_holding_locks: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches that still hold locks in at least one participant."""
+    _applying: dict[Name, tuple[int, list[CommitPlan]]] = field(default_factory=dict)
+    """The committed plans that have `awaits_unlock`, by batch, with the time at which they stop waiting."""
     _unsent_outcomes: list[Request] = field(default_factory=list)
     """Commit and abort messages for decided transactions, buffered so that they can be sent to the
     participants together with the next prepare request.
@@ -95,7 +99,7 @@ class TxnCoordinator(Stage):
     _send_outcomes_ns: int = NEVER
     """The time by which `_unsent_outcomes` are sent, even with no other request to accompany them."""
     _are_outcomes_due: bool = False
-    """Whether the next `tick` sends them, because the wave that they have waited for is open."""
+    """Whether the next `tick` sends them, because their wave is open or a client waits for them."""
     _timeout_check_ns: int = NEVER
     _narrow_until_ns: int = 0
     """See `NARROW_BATCHES_NS`."""
@@ -471,6 +475,7 @@ class TxnCoordinator(Stage):
                 blocked.clear()
             if not batch.locked_keys:
                 del self._batches_holding_locks[name]
+                self._answer_applied(name)
 
     def _on_decided(self, decided: Decided) -> None:
         """Reply to the clients of a committed batch, or retry or fail the transactions of an aborted one."""
@@ -485,7 +490,13 @@ class TxnCoordinator(Stage):
         batch.prepares.clear()
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
-        self._conclude(batch, decided.committed)
+        waiting = [plan for plan in batch.plans if plan.awaits_unlock]
+        if waiting and decided.committed and batch.locked_keys:
+            self._applying[decided.name] = self.context.now_ns + MAX_APPLY_WAIT_NS, waiting
+            self._are_outcomes_due = True
+            self.answer([plan for plan in batch.plans if plan.unanswered and not plan.awaits_unlock])
+        else:
+            self._conclude(batch, decided.committed)
 
     def _conclude(self, batch: TxnBatch, committed: bool) -> None:
         plans = [plan for plan in batch.plans if plan.unanswered]
@@ -507,8 +518,15 @@ class TxnCoordinator(Stage):
         for plan in plans:
             plan.txn.reply = plan.final_reply()
             self.claims.on_committed(plan.txn)
+            if plan.txn.is_repeatable and not plan.has_replies:
+                self.order.requeue(plan.txn)
         txns = [txn for plan in plans for txn in plan.unanswered]
         self.order.send_all(txns, [txn.reply for txn in txns])
+
+    def _answer_applied(self, name: Name) -> None:
+        """Reply to the clients that wait for the groups to apply a committed batch, if there are any."""
+        if name in self._applying:
+            self.answer(self._applying.pop(name)[1])
 
     def retry(self, plan: CommitPlan, vote: bytes, voter: int) -> None:
         """Retry or fail the transactions of a plan that the group `voter` has rejected with `vote`."""
@@ -605,6 +623,8 @@ class TxnCoordinator(Stage):
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
             self._ask_for_missed_outcomes()
+            for name in [name for name, (until_ns, _) in self._applying.items() if until_ns <= now_ns]:
+                self._answer_applied(name)
             self._time_out(self.context.deadlines.late_ns())
         if now_ns >= self._send_outcomes_ns and self._wave_holds_outcomes():
             self._send_outcomes_ns = NEVER
@@ -614,7 +634,7 @@ class TxnCoordinator(Stage):
         self.context.lock_contended = False
         self.core.on_timer(now_ns)
         self.claims.announce()
-        if self._undecided_batches or self._wait_queue.waiting or self.core.requests:
+        if self._undecided_batches or self._applying or self._wait_queue.waiting or self.core.requests:
             self._schedule()
 
     def _wave_holds_outcomes(self) -> bool:

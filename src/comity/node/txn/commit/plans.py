@@ -99,6 +99,12 @@ class CommitPlan(msgspec.Struct, eq=False):
     """
     has_cached_rows: bool = False
     """Whether the execution has used the cache of an external backend."""
+    on_read: Callable[[CommitPlan], None] | None = None
+    """Called when a lock-free read has added to `replies`. It may end the transaction."""
+    awaits_unlock: bool = False
+    """Whether the reply waits until the groups have applied the writes. After a DEL, the client's next
+    write then finds the memory free.
+    """
 
     def __post_init__(self) -> None:
         self.parts = dict(sorted(self.parts.items()))

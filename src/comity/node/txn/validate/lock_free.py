@@ -51,10 +51,14 @@ class LockFreeReads(Stage):
         found: Versions = {}
 
         def record(number: int, replies: list[bytes]) -> None:
+            if not plan.unanswered:
+                return
             found[number] = keys[number], replies[0]
             for position, reply in zip(plan.parts[number].reply_positions, replies[1:], strict=True):
                 plan.replies[position] = reply
             plan.parts[number].answered = True
+            if plan.on_read is not None:
+                plan.on_read(plan)
 
         def done() -> None:
             if len(found) < len(keys):
@@ -127,7 +131,9 @@ class LockFreeReads(Stage):
             for number, each in commands.items()
             if (group := self.router.serving_handle(number)) is not self.router.unknown_placeholder
         ]
-        read_from_groups(reads, on_read, plan.txn.request.connection.protocol)
+        request = plan.txn.request
+        session = request.session.fork() if plan.txn.is_repeatable else None  # Later reads must not be older.
+        read_from_groups(reads, on_read, request.protocol, session)
 
 
 def _groups_with_new_versions(found: Versions, current: dict[int, list[bytes]]) -> list[int]:

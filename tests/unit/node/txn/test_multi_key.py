@@ -1,0 +1,160 @@
+"""MGET, EXISTS, TOUCH, DEL and UNLINK across shards are atomic, and are refused no more than their parts."""
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+from tests.support.settling import run_until_settled
+
+from comity.node.txn.route import multi_key
+from comity.store.commands import two_phase
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"k:{number}" for number in range(8)]
+MGET, DEL = ["MGET", *KEYS], ["DEL", *KEYS]
+ONES = [b"1"] * len(KEYS)
+
+
+def mset(value):
+    return ["MSET", *(word for key in KEYS for word in (key, value))]
+
+
+def sharded(layout=""):
+    cluster = started()
+    client = Client(cluster)
+    assert client(f"KEYSPACE CREATE k SHARDS 4 {layout}") == OK
+    run_until_settled(cluster)
+    assert client.pipeline(*(["SET", key, 1] for key in KEYS)) == [OK] * len(KEYS)
+    cluster.run(100)
+    return cluster, client
+
+
+def make_reads_lock(cluster, monkeypatch):
+    lock_free = cluster.hosts[1].multi_key.lock_free
+    monkeypatch.setattr(lock_free, "begin", lock_free.coordinator.begin)
+
+
+def race(cluster, commands, turns):
+    """Repeat each (node, function of the turn) on a client of its own, and return each client's replies."""
+    clients = [Client(cluster, node) for node, _ in commands]
+    for client, (_, command) in zip(clients, commands, strict=True):
+        client.send(*map(command, range(turns)))
+    replies = [client.receive(turns, within_ms=30_000) for client in clients]
+    assert {len(each) for each in replies} == {turns}
+    return replies
+
+
+@pytest.mark.parametrize("layout", ["", "REPLICAS 1", "REPLICATION chain"])
+def test_contended_commands_treat_all_keys_alike_and_never_fail(layout):
+    cluster, _ = sharded(layout)
+    commands = [
+        *((1, mset), (2, mset), (2, lambda _: DEL), (3, lambda _: ["UNLINK", *KEYS])),
+        *((3, lambda _: ["EXISTS", *KEYS]), (1, lambda _: ["TOUCH", *KEYS]), (2, lambda _: MGET)),
+    ]
+    first, second, *counts, values = race(cluster, commands, 20)
+    assert {*first, *second} == {OK}
+    assert {count for each in counts for count in each} == {0, len(KEYS)}
+    assert all(isinstance(each, list) and len(set(each)) == 1 for each in values)
+
+
+def test_constant_writes_of_single_keys_do_not_starve_a_read():
+    cluster, reader = sharded()
+    writers = [Client(cluster, 1 + at % 3) for at in range(len(KEYS))]
+    reader.send(MGET)
+    for _ in range(100):
+        for writer, key in zip(writers, KEYS, strict=True):
+            writer.send(["INCR", key])
+        if replies := reader.receive(within_ms=2):
+            break
+    assert [len(each) for each in replies] == [len(KEYS)]
+
+
+def test_repeated_keys_count_as_in_redis_and_a_pipeline_keeps_its_order():
+    _, client = sharded()
+    twice = [*KEYS, *KEYS]
+    commands = "SET k:0 1", ["mget", *twice], ["EXISTS", *twice], ["del", *twice], "SET k:0 2", MGET
+    assert client.pipeline(*commands) == [OK, ONES * 2, 16, 8, OK, [b"2", *[None] * 7]]
+
+
+@pytest.mark.parametrize("layout", ["REPLICATION paxos", "REPLICATION quorum"])
+def test_modes_without_transactions_run_the_parts(layout):
+    _, client = sharded(layout)
+    assert client.pipeline(MGET, DEL, ["EXISTS", *KEYS]) == [ONES, 8, 0]
+
+
+def test_weaker_level_reads_without_a_majority():
+    cluster, client = sharded()
+    cluster.kill(2)
+    cluster.kill(3)
+    assert client(["COMITY.AT", "eventual", *MGET], within_ms=10) == ONES
+
+
+def test_too_many_keys_run_in_parts(monkeypatch):
+    monkeypatch.setattr(multi_key, "MAX_KEYS", 7)
+    monkeypatch.delattr(multi_key, "Transaction")
+    _, client = sharded()
+    assert client.pipeline(MGET, DEL) == [ONES, 8]
+
+
+@pytest.mark.parametrize("prefix", [[], ["COMITY.AT", "linearizable"]])
+def test_removal_that_a_limit_of_transactions_stops_runs_in_parts(prefix, monkeypatch):
+    _, client = sharded()
+    monkeypatch.setattr(two_phase, "_work_limit_error", lambda _: b"-ERR a transaction cannot do that\r\n")
+    assert client(mset(2)) == "ERR a transaction cannot do that"
+    assert client.pipeline([*prefix, *DEL], MGET) == [8, [None] * 8]
+
+
+def test_removal_at_maxmemory_makes_room_for_the_next_write():
+    cluster, client = sharded()
+    assert client.pipeline(mset("x" * 200_000), "CONFIG SET k:maxmemory 1500000") == [OK, OK]
+    cluster.run(500)
+    assert client("SET k:new 1").startswith("OOM")
+    assert client.pipeline(DEL, "SET k:new 1") == [8, OK]
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        ["CLIENT PAUSE 60000 WRITE"],
+        ["COMITY.WRITES BLOCK"],
+        ["ACL SETUSER reader on >secret %R~* +mget", "AUTH reader secret"],
+    ],
+)
+def test_read_that_locks_its_keys_needs_no_right_to_write(obstacle, monkeypatch):
+    cluster, client = sharded()
+    assert not any(isinstance(client(each), str) for each in obstacle)
+    make_reads_lock(cluster, monkeypatch)
+    assert client(MGET) == ONES
+
+
+def test_read_that_locks_its_keys_has_no_unknown_outcome(monkeypatch):
+    cluster, client = sharded()
+    make_reads_lock(cluster, monkeypatch)
+    cluster.kill(2)
+    cluster.kill(3)
+    assert client(MGET, within_ms=10_000).startswith("CLUSTERDOWN")
+
+
+@pytest.mark.parametrize(("command", "reply"), [(MGET, ONES), (DEL, 8)])
+def test_command_outlasts_the_crash_of_a_leader(command, reply):
+    cluster, client = sharded()
+    cluster.kill(2)
+    assert client(command) == reply
+
+
+def test_retried_removal_with_a_request_id_gets_its_first_reply():
+    cluster, client = sharded()
+    once = ["CLIENT", "ONCE", "me", 1, *DEL]
+    assert client.pipeline(once, mset(1)) == [8, OK]
+    assert Client(cluster, 2).pipeline(once, MGET) == [8, ONES]
+
+
+def test_tracking_client_hears_of_the_keys_that_it_has_read():
+    cluster, client = sharded()
+    client.pipeline("HELLO 3", "CLIENT TRACKING ON")
+    client.send(MGET)
+    cluster.run(100)
+    assert Client(cluster, 2)(DEL) == 8
+    cluster.run(100)
+    received = cluster.received(1, client.connection)
+    assert b"invalidate" in received
+    assert all(key.encode() in received for key in KEYS)
