@@ -21,6 +21,7 @@ from tests.deployments.network import Network, replace_function
 
 from comity.ops.deploy.host import Host, HostError, HostFacts, HostUnreachableError
 from comity.ops.hosts.layout import BACKUP_SERVICE
+from comity.ops.login import Login
 
 
 class Killed(BaseException):
@@ -142,6 +143,8 @@ def isolate(root, seed, monkeypatch):
     monkeypatch.setattr("comity.server.disk.wal_files.PREALLOCATE_BYTES", 1 << 16)
     monkeypatch.setattr("comity.server.node.Node._fit_descriptors", lambda _, config: config)
     monkeypatch.setattr("comity.ops.admin_http._token_header", {})
+    monkeypatch.setattr("comity.ops.login._current", Login())
+    monkeypatch.setattr("comity.ops.node_choice._last_choice", {})
     monkeypatch.setenv("COMITY_PROFILE", str(root / "profile.json"))
     import_module("comity.ops.deploy.restore.task")
     for name, module in list(sys.modules.items()):
