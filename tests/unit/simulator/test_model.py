@@ -105,9 +105,10 @@ def test_exec_fails_exactly_if_the_watched_key_was_written(key: str) -> None:
     assert (ends_with(b"*-1\r\n"), ends_with(b"*1\r\n+PONG\r\n")) == (key == "a", key == "b")
 
 
-def test_mget_sees_half_of_a_write_only_across_shards() -> None:
+def test_mget_sees_half_of_a_write_only_across_shards_of_a_backend() -> None:
     clients = [[("MSET a 1 b 1", OK, 0, 9)], [("MGET a b", resp.array([NULL, resp.bulk(b"1")]), 1, 8)]]
-    assert fits(clients, {"a": "1", "b": "1"}, allowed.SHARDS)
+    assert fits(clients, {"a": "1", "b": "1"}, allowed.SHARDS, allowed.BACKEND)
+    assert not fits(clients, {"a": "1", "b": "1"}, allowed.SHARDS)
     assert not fits(clients, {"a": "1", "b": "1"})
 
 
