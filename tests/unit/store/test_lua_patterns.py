@@ -173,3 +173,16 @@ def test_error_of_a_wrapped_function_is_worded_as_in_lua(statement, call):
     )
     expected = lua51.LuaRuntime(encoding=None).eval("loadstring")(script, b"@user_script")()
     assert run(Lua(print), script) == replies.bulk(expected)
+
+
+NESTED = b"""local function nest(left) return left == 0 and %b or (('a'):gsub('a', function()
+return nest(left - 1) end)) end
+"""
+
+
+@pytest.mark.parametrize("depth", [40, 197])
+def test_replacement_functions_nest_as_deeply_as_in_lua(depth):
+    interpreter, call = Lua(print), b"return (nest(%d))" % depth
+    assert b"user_script:1: malformed pattern" in run(interpreter, NESTED % b"('a'):gsub('[', type)" + call)
+    assert b"stack overflow" in run(interpreter, NESTED % b"nest(1)" + call)
+    assert run(interpreter, NESTED % b"'end'" + call) == replies.bulk(b"end")

@@ -418,9 +418,9 @@ function choose.gmatch(text, pattern)
   local steps = most_steps(#text, pattern, false)
   return not is_quick(steps) and slow_gmatch or steps > UNCHECKED_STEPS and long_gmatch or gmatch
 end
-function choose.gsub(text, pattern, given, most)
+function choose.gsub(text, pattern, given, most)  -- For valid arguments, also returns the one that is written in Lua.
   text, pattern, given = as_text(text), as_text(pattern), (type(given) == "table" or type(given) == "function") and "" or as_text(given)
   if not (text and pattern and given and is_optional_number(most)) then return gsub end
-  return is_quick(most_steps(#text, pattern, true) + (#text + 1) * #given) and gsub or slow_gsub
+  return is_quick(most_steps(#text, pattern, true) + (#text + 1) * #given) and gsub or slow_gsub, slow_gsub
 end
 return choose

@@ -161,8 +161,20 @@ local function load_matchers()
   matchers = loadstring(numbers.patterns, getinfo(1, "S").source)(timely, numbers.quick_steps)
   return matchers
 end
-for _, name in ipairs({"find", "match", "gsub"}) do
+for _, name in ipairs({"find", "match"}) do
   strings[name] = function(...) return select(1, checked(name, pcall((matchers or load_matchers())[name](...), ...))) end
+end
+-- Lua allows 200 nested calls from C, and a replacement function under `pcall` takes two. So deeper calls use
+-- neither C nor `pcall`, and an enclosing call adds the line to their errors.
+local MAX_CHECKED_NESTING, nesting = 32, 0
+function strings.gsub(...)
+  local outer, chosen, in_lua = nesting, (matchers or load_matchers()).gsub(...)
+  if in_lua and outer >= MAX_CHECKED_NESTING then return in_lua(...) end
+  nesting = outer + 1
+  local ok, found, count = pcall(chosen, ...)
+  nesting = outer
+  if not ok then reject("gsub", found, 1) end
+  return found, count
 end
 function strings.gmatch(...)
   local gmatch = (matchers or load_matchers()).gmatch(...)
@@ -574,7 +586,7 @@ function run(script, place, milliseconds, named, ...)
   if place then  -- `rawset` can write to a library's globals.
     for name in next, place do rawset(place, name, nil) end
   end
-  env, random = nil, shared_random
+  env, random, nesting = nil, shared_random, 0
   local encoded, is_large = false, false
   if type(found) == "table" then
     local last = ok and encode_array(found, 0, 1)
