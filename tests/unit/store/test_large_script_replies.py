@@ -142,3 +142,21 @@ def test_script_can_return_a_reply_that_exceeds_its_own_memory(monkeypatch):
 def test_metatables_deep_in_a_result_are_ignored():
     text = b"return {1, {true, 2, setmetatable({3}, {__index = error}), {4}}, 5}"
     assert returned(text)[1] == b"*3\r\n:1\r\n*4\r\n:1\r\n:2\r\n*1\r\n:3\r\n*1\r\n:4\r\n:5\r\n"
+
+
+@pytest.mark.parametrize(
+    "pair", [b"{all, all}", b"{map = {a = all, b = all}}", b"setmetatable({all, all}, {})"]
+)
+def test_huge_result_of_shared_tables_is_rejected_within_a_slice(pair):
+    text = b"local all = {} for _ = 1, 60 do all = %b end return all" % pair
+    lua = Lua(print, limits=LONG_SCRIPT_LIMITS._replace(slice_seconds=math.inf))
+    reply = lua.run(Program(sha_of(text), text), [], [], None, None, 2, lambda: b"-ERR too slow\r\n")
+    assert reply == b"-%b\r\n" % TOO_LARGE
+
+
+def test_shared_table_is_returned_wherever_it_occurs():
+    shared = b"local one = setmetatable({}, {__index = error}) for n = 1, 1050 do one[n] = n end "
+    one = resp.array(NUMBERS)
+    assert returned(shared + b"return {one, {one}, one}")[1] == resp.array([one, resp.array([one]), one])
+    deep = b"local all = one for _ = 2, %d do all = {all} end return {one, all}" % MAX_RESULT_DEPTH
+    assert returned(shared + deep)[1] == b"-ERR reached lua stack limit\r\n"

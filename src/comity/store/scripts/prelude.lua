@@ -462,14 +462,16 @@ end
 -- none are not copied. A large result may fill most of the hard limit, as the reply of a command may.
 local SPECIAL = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set", "source", "line"}
 local ELEMENT_BYTES, TABLE_BYTES, RESULT_KILOBYTES = 16, 64, 3 * kilobytes
-local visited, visited_tables  -- A table counts as often as it occurs.
+local visited, result_bytes  -- A table's bytes count as often as it occurs.
+local MIN_KNOWN_VISITS = 256  -- A table that took this many visits is remembered, in case it occurs again.
+local known
 local function result_fits()
   if collectgarbage("count") > RESULT_KILOBYTES then collectgarbage() end
-  return collectgarbage("count") <= RESULT_KILOBYTES
-    and visited * ELEMENT_BYTES + visited_tables * TABLE_BYTES <= 1024 * RESULT_KILOBYTES
+  return collectgarbage("count") <= RESULT_KILOBYTES and result_bytes <= 1024 * RESULT_KILOBYTES
 end
+local plain_table
 local function plain(held, depth)
-  visited = visited + 1
+  visited, result_bytes = visited + 1, result_bytes + ELEMENT_BYTES
   if visited % slice_elements == 0 then
     if not result_fits() then error(TOO_LARGE, 0) end
     local problem = end_slice()
@@ -480,7 +482,22 @@ local function plain(held, depth)
     hit_limit = true
     error({err = "ERR reached lua stack limit"}, 0)
   end
-  visited_tables = visited_tables + 1
+  local earlier = known and known[held]
+  if earlier and depth <= earlier.depth then
+    result_bytes = result_bytes + earlier.bytes
+    if result_bytes > 1024 * RESULT_KILOBYTES then error(TOO_LARGE, 0) end
+    return earlier.copy
+  end
+  local visited_before, bytes_before = visited, result_bytes
+  local copy = plain_table(held, depth)
+  if visited - visited_before >= MIN_KNOWN_VISITS then
+    known = known or {}
+    known[held] = {copy = copy, depth = depth, bytes = result_bytes - bytes_before}
+  end
+  return copy
+end
+function plain_table(held, depth)
+  result_bytes = result_bytes + TABLE_BYTES
   local copy
   for _, name in ipairs(SPECIAL) do
     local value = rawget(held, name)
@@ -593,9 +610,9 @@ function run(script, place, milliseconds, named, ...)
     if last then found, encoded = concat(pieces, "", 1, last), true end
     if not last or last > MAX_KEPT_PIECES then pieces = {} end
     if not last then
-      visited, visited_tables = 0, 0
+      visited, result_bytes = 0, 0
       local whole, copy = pcall(plain, found, 1)
-      ok, found = ok and whole, copy
+      ok, found, known = ok and whole, copy, nil
       is_large = ok and visited >= slice_elements
     end
   elseif ok and type(found) == "string" and #found <= MAX_PIECE_BYTES then
