@@ -205,6 +205,13 @@ def test_too_many_items_are_rejected(name):
     assert "at once" in rejection(name, b"a", bytes(MAX_ITEM_BYTES))
 
 
+def test_read_that_is_not_logged_tests_more_items():
+    command = [*words("BF.MEXISTS k a"), *[b"e"] * MAX_ITEMS]
+    assert prepared().machine.read([command], 2) == [
+        b"*%d\r\n:1\r\n" % (MAX_ITEMS + 1) + b":0\r\n" * MAX_ITEMS
+    ]
+
+
 def test_too_many_bit_tests_are_rejected(monkeypatch):
     monkeypatch.setattr(scalable, "MAX_PROBES", 100)
     assert "bit tests" in rejection("BF.MADD k", *items(50))

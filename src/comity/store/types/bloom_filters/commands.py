@@ -35,7 +35,7 @@ MAX_CAPACITY = 1 << 30
 MAX_ERROR_RATE = 0.25
 """A higher error rate is lowered to this."""
 MAX_ITEMS = 10_000
-"""The most items in one command."""
+"""The most items in one logged command. A local read has no such limit, since it can run in slices."""
 MAX_ITEM_BYTES = 4 << 20
 """The limit on the total size of the items in one command."""
 MAX_LOADED_CHUNK_BYTES = 16 << 20
@@ -82,8 +82,8 @@ def _integer(text: bytes, error_text: bytes) -> int:
     return integer_at_least(text, error_text, INTEGER_MIN)
 
 
-def _check_items(items: list[bytes]) -> None:
-    if len(items) > MAX_ITEMS or sum(map(len, items)) > MAX_ITEM_BYTES:
+def _check_items(ctx: CommandContext, items: list[bytes]) -> None:
+    if (len(items) > MAX_ITEMS and not ctx.is_local_read) or sum(map(len, items)) > MAX_ITEM_BYTES:
         raise LimitError(TOO_MANY_ITEMS)
 
 
@@ -125,7 +125,7 @@ def _add_items(ctx: CommandContext, key: bytes, items: list[bytes], options: _Op
     """Add items, to a filter that is created with `options` if it is missing. Return a reply for each, up to
     the first for which there is no room.
     """
-    _check_items(items)
+    _check_items(ctx, items)
     if options is not None and ctx.value(key, BLOOM_FILTER) is None:
         bloom_filter = options.create(ctx)
     else:
@@ -195,12 +195,16 @@ def _parse_insert_option(name: bytes, words: Iterator[bytes], options: _Options)
 
 def _test_items(ctx: CommandContext, key: bytes, items: list[bytes]) -> list[bytes]:
     """Return a reply for each item. As in RedisBloom, a key of another type contains none."""
-    _check_items(items)
+    _check_items(ctx, items)
     cell = ctx.cell(key)
     if cell is None or cell[VALUE].__class__ is not Value or cell[VALUE].kind is not BLOOM_FILTER:
         return [boolean(False, ctx.protocol)] * len(items)
     bloom_filter = BloomFilter.of(ctx, cell[VALUE])
-    replies = [boolean(item in bloom_filter, ctx.protocol) for item in items]
+    replies = []
+    for item in items:
+        if len(items) > MAX_ITEMS:
+            ctx.rows.step()
+        replies.append(boolean(item in bloom_filter, ctx.protocol))
     bloom_filter.charge_work()
     return replies
 
