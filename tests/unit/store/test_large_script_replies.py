@@ -160,3 +160,7 @@ def test_shared_table_is_returned_wherever_it_occurs():
     assert returned(shared + b"return {one, {one}, one}")[1] == resp.array([one, resp.array([one]), one])
     deep = b"local all = one for _ = 2, %d do all = {all} end return {one, all}" % MAX_RESULT_DEPTH
     assert returned(shared + deep)[1] == b"-ERR reached lua stack limit\r\n"
+
+
+def test_fields_named_source_or_line_do_not_empty_an_array():
+    assert returned(b"return {1, {2, line = 3}, source = 'x'}")[1] == b"*2\r\n:1\r\n*1\r\n:2\r\n"

@@ -186,3 +186,9 @@ def test_replacement_functions_nest_as_deeply_as_in_lua(depth):
     assert b"user_script:1: malformed pattern" in run(interpreter, NESTED % b"('a'):gsub('[', type)" + call)
     assert b"stack overflow" in run(interpreter, NESTED % b"nest(1)" + call)
     assert run(interpreter, NESTED % b"'end'" + call) == replies.bulk(b"end")
+
+
+def test_replacement_function_that_blames_its_caller_names_no_line(monkeypatch):
+    monkeypatch.setattr(lua, "QUICK_PATTERN_STEPS", -1)
+    script = b"return select(2, pcall(string.gsub, 'a', 'a', function() error('own', 2) end))"
+    assert run(Lua(print), script) == replies.bulk(b"own")

@@ -314,7 +314,7 @@ local function slow_gmatch(text, pattern)
 end
 
 local function replacer(given, capture, captures)  -- Returns a function that gives the last match's replacement.
-  if type(given) == "function" then return function() return (given(captures())) end end
+  if type(given) == "function" then return function() return given(captures()) end end
   if type(given) == "table" then return function() return given[capture(1)] end end
   local template = {}  -- Texts, and the indexes of captures.
   for plain, escape, letter in gmatch(given, "([^%%]*)(%%?)(.?)") do

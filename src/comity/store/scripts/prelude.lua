@@ -501,7 +501,7 @@ function plain_table(held, depth)
   local copy
   for _, name in ipairs(SPECIAL) do
     local value = rawget(held, name)
-    if value ~= nil then
+    if value ~= nil and (copy or name ~= "source" and name ~= "line") then  -- Those two only locate an error.
       copy = copy or {}
       copy[name] = value
       if type(value) == "table" then
