@@ -403,7 +403,7 @@ class Components:
         )
         self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
-        self.multi_key = MultiKeyRouter(*stage, self.scatter_gather, lock_free, self.coordinator)
+        self.multi_key = MultiKeyRouter(*stage, self.scatter_gather, lock_free)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         views = ViewExecutor(*stage)
         self.direct_transactions = DirectTransactions(*stage, views, nested)

@@ -184,6 +184,10 @@ class GroupHandle:
         """Return whether this node has neither a replica of the group nor a connection to one."""
         return False
 
+    def may_lack_leader(self) -> bool:
+        """Return whether this node has reason to doubt that a group with a log can commit now."""
+        return False
+
     def rejection(self) -> bytes | None:
         """Return the error reply if the group accepts no commands now, else None."""
         return None

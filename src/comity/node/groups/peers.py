@@ -5,7 +5,7 @@ messages.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -673,6 +673,10 @@ class Peers:
         if node == self.context.node:
             return not self.context.withdrawn
         return node in self.up and node not in self.silent and not self.is_withdrawn(node)
+
+    def has_majority(self, nodes: Collection[NodeId]) -> bool:
+        """Return whether more than half of these nodes are in service."""
+        return 2 * sum(map(self.is_in_service, nodes)) > len(nodes)
 
     def linked_with_format(self, number: int) -> list[int]:
         """Return the connected peers that understand the messages of a format, even before it is active."""

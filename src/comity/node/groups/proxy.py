@@ -137,6 +137,9 @@ class GroupProxy(RemoteGroup):
     def is_disconnected(self) -> bool:
         return self.peers.up.isdisjoint(self.replica_nodes)
 
+    def may_lack_leader(self) -> bool:
+        return not self.peers.has_majority(self.replica_nodes)
+
     @property
     def backend_trouble(self) -> messages.BackendTrouble:
         """The least trouble of any reachable replica, because commands go to such a one."""

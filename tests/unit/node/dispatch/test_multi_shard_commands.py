@@ -273,7 +273,8 @@ def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
 
     assert reply("EXISTS", *others) == b":%d\r\n" % len(others)
     assert reply("MGET", others[0], lost).startswith(b"-CLUSTERDOWN ")
-    assert reply("DEL", others[0], lost).startswith(b"-INDETERMINATE no answer")
+    assert reply("DEL", others[0], lost).startswith(b"-CLUSTERDOWN ")
+    assert reply("EXISTS", *others) == b":%d\r\n" % len(others)
     in_parts = reply("COMITY.AT", "session", "DEL", others[1], lost)
     assert in_parts.startswith(b"-INDETERMINATE the command was executed on some keys")
     assert reply("KEYS", "*").startswith(b"-CLUSTERDOWN ")

@@ -1,11 +1,14 @@
 """MGET, EXISTS, TOUCH, DEL and UNLINK across shards are atomic, and are refused no more than their parts."""
 
+from itertools import count
+
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.settling import run_until_settled
 
 from comity.node.txn.route import multi_key
 from comity.store.commands import two_phase
+from comity.store.state.deletions import Deletions
 
 pytestmark = pytest.mark.slow
 
@@ -66,6 +69,14 @@ def test_constant_writes_of_single_keys_do_not_starve_a_read():
         if replies := reader.receive(within_ms=2):
             break
     assert [len(each) for each in replies] == [len(KEYS)]
+
+
+def test_deletions_of_other_keys_do_not_make_a_read_lock(monkeypatch):
+    cluster, reader = sharded()
+    coordinator, stamps = cluster.hosts[1].multi_key.lock_free.coordinator, count(1_000_000)
+    monkeypatch.setattr(coordinator, "begin", lambda _: pytest.fail("the read locks its keys"))
+    monkeypatch.setattr(Deletions, "stamp", lambda *_: next(stamps))  # Keys share their stamps.
+    assert reader(MGET) == ONES
 
 
 def test_repeated_keys_count_as_in_redis_and_a_pipeline_keeps_its_order():
@@ -139,6 +150,41 @@ def test_command_outlasts_the_crash_of_a_leader(command, reply):
     cluster, client = sharded()
     cluster.kill(2)
     assert client(command) == reply
+
+
+def lose_a_shard(cluster, client, in_flight=()):
+    """Crash node 3. Return a key that it takes along, and one whose shard needs only the other nodes."""
+    table, held = cluster.hosts[1].router.tables[0], cluster.hosts[3].router.replicas
+    by_loss = {table.route_key(key.encode()).number in held: key for key in KEYS}
+    if in_flight:
+        cluster.cut.update({(1, 3), (3, 1)})
+        client.send([*in_flight, *by_loss.values()])
+        cluster.run(10)
+    cluster.kill(3)
+    return by_loss[True], by_loss[False]
+
+
+@pytest.mark.parametrize("layout", ["REPLICAS 1", "REPLICAS 2"])
+def test_removal_locks_no_keys_while_one_of_its_shards_is_down(layout):
+    cluster, client = sharded(layout)
+    lost, spared = lose_a_shard(cluster, client)
+    assert client(["DEL", lost, spared], within_ms=10_000).startswith("CLUSTERDOWN")
+    assert client(["INCR", spared], within_ms=100) == 2
+
+
+def test_read_locks_no_keys_after_a_shard_has_crashed_under_it():
+    cluster, client = sharded("REPLICAS 1")
+    _, spared = lose_a_shard(cluster, client, in_flight=["MGET"])
+    assert client.receive(within_ms=10_000)[0].startswith("CLUSTERDOWN")
+    assert client(["INCR", spared], within_ms=100) == 2
+
+
+def test_removal_waits_for_a_shard_that_returns():
+    cluster, client = sharded("REPLICAS 1")
+    client.send(["DEL", *lose_a_shard(cluster, client)])
+    cluster.run(500)
+    cluster.start(3)
+    assert client.receive() == [2]
 
 
 def test_retried_removal_with_a_request_id_gets_its_first_reply():

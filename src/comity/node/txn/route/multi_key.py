@@ -21,7 +21,6 @@ from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, SubRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.requests import error_of
 from comity.node.runtime.request_memory import SMALL_BYTES
-from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Part
 from comity.node.txn.participants import cross_shard_rejection
 from comity.node.txn.stage import Stage
@@ -41,7 +40,6 @@ class MultiKeyRouter(Stage):
 
     scatter_gather: ScatterGather
     lock_free: LockFreeReads
-    coordinator: TxnCoordinator
 
     def submit(self, request: ClientRequest) -> None:
         """Execute a request that the dispatcher has admitted for `ScatterGather`, atomically if possible."""
@@ -67,7 +65,7 @@ class MultiKeyRouter(Stage):
             self.lock_free.begin(plan)
         else:
             plan.awaits_unlock = True
-            self.coordinator.begin(plan)
+            self.lock_free.lock_when_available(plan)
 
     def _may_be_atomic(self, request: ClientRequest, groups: Collection[GroupHandle]) -> bool:
         """Return whether the groups can join a transaction now. If their keys are only held for a moment,

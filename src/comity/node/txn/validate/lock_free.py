@@ -13,7 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from comity.node.clients.outage import is_outage_error
 from comity.node.groups.internal_requests import read_from_groups
+from comity.node.runtime.errors import NO_QUORUM
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Parts
 from comity.node.txn.retries import LOCK_FREE_ATTEMPTS, TRANSIENT_ERRORS
@@ -44,7 +46,8 @@ class LockFreeReads(Stage):
         Falls back to two-phase commit after `tries` failed attempts, or if a key is locked, has moved or is
         not named in the arguments.
         """
-        keys, lock = _keys_by_group(plan), partial(self.coordinator.begin, plan)
+        keys = _keys_by_group(plan)
+        lock = partial(self.lock_when_available if plan.txn.is_repeatable else self.coordinator.begin, plan)
         if keys is None or not tries:
             lock()
             return
@@ -76,6 +79,26 @@ class LockFreeReads(Stage):
         }
         self._read(plan, commands, record, done)
 
+    def lock_when_available(self, plan: CommitPlan) -> None:
+        """Start two-phase commit for a plan with one command per group, once the groups that may lack a
+        leader have answered a read. Without their votes, the others would hold locks for the whole outage.
+        """
+
+        def on_read(errors: list[bytes]) -> None:
+            if not plan.unanswered:
+                return
+            if not any(map(is_outage_error, errors)):
+                self.coordinator.begin(plan)
+            elif self.retries.after_failed_read(plan.txn, NO_QUORUM):
+                self.lock_when_available(plan)
+
+        probes = [
+            (group, [encode_versions(plan.version, part.commands[0][1:2])], lambda _: None)
+            for number, part in plan.parts.items()
+            if (group := self.router.serving_handle(number)).may_lack_leader()
+        ]
+        read_from_groups(probes, on_read)
+
     def validate_reads(self, plan: CommitPlan, parts: Parts) -> None:
         """Validate the read set of a run on fetched keys, which was the first round."""
         found: Versions = {
@@ -97,7 +120,9 @@ class LockFreeReads(Stage):
             outage = self.clients.outage
             if outage.is_active and any(outage.is_outdated(txn.request) for txn in plan.unanswered):
                 self.coordinator.retry(plan, REFUSED, 0)
-            elif current == {number: [versions] for number, (_, versions) in found.items()}:
+            elif current == {number: [versions] for number, (_, versions) in found.items()} or (
+                plan.txn.is_repeatable and _only_stamps_of_existing_keys_differ(found, current)
+            ):
                 self.coordinator.answer([plan])
             elif plan.reexecute is not None and (changed := _groups_with_new_versions(found, current)):
                 self.coordinator.retry(plan, CHANGED, changed[0])
@@ -134,6 +159,17 @@ class LockFreeReads(Stage):
         request = plan.txn.request
         session = request.session.fork() if plan.txn.is_repeatable else None  # Later reads must not be older.
         read_from_groups(reads, on_read, request.protocol, session)
+
+
+def _only_stamps_of_existing_keys_differ(found: Versions, current: dict[int, list[bytes]]) -> bool:
+    """Return whether no key has changed. Keys share deletion stamps, which only a missing key depends on."""
+
+    def states(reply: bytes) -> list[tuple[int, int]]:
+        return [(version, 0 if version else stamp) for version, stamp in decode_versions_reply(reply)]
+
+    return len(current) == len(found) and all(
+        states(replies[0]) == states(found[number][1]) for number, replies in current.items()
+    )
 
 
 def _groups_with_new_versions(found: Versions, current: dict[int, list[bytes]]) -> list[int]:
