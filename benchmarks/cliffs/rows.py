@@ -21,6 +21,8 @@ MAX_REGRESSION = 1.15
 """The most CPU time that all nodes together may take in any row, as a multiple of the earlier build's."""
 ATOMIC_READ_COST = 2.5
 """The same for a read across shards, which takes a second round to be atomic. Before 0.8.0 it took one."""
+WIDE_ATOMIC_READ_COST = 3.0
+"""The same for many keys. Each is looked up three times: for its value, and for its version in each round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +73,14 @@ ROWS = (
     Row("production: MULTI, 2 SETs", operations.transaction, cluster=production, peers_as="MULTI, 2 SETs"),
     Row("production: web mix", operations.web_mix, cluster=production),
     *_set_and_get("16 shards", cluster=sharded),
-    Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100"),
+    Row(
+        "16 shards: MGET 100",
+        operations.mget,
+        cluster=sharded,
+        peers_as="MGET 100",
+        goal=WIDE_ATOMIC_READ_COST,
+        max_regression=WIDE_ATOMIC_READ_COST,
+    ),
     Row(
         "4 shards: MGET 4, 1 client",
         operations.mget_of_four_shards,
