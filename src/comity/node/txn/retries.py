@@ -302,6 +302,10 @@ class Retries:
             prepared = NO_QUORUM if txn.is_repeatable else INDETERMINATE
             self.order.send(txn, prepared if is_prepared else unprepared)
 
+    def after_lost_replies(self, txn: Transaction) -> None:
+        """Repeat a read that has committed, but whose replies have not all arrived."""
+        self.order.requeue(txn)
+
     def give_up_on_replica(self, txn: Transaction, may_commit: bool) -> None:
         """Answer a transaction that is still queued or in flight. It gets no further attempt."""
         txn.is_given_up = True

@@ -519,7 +519,7 @@ class TxnCoordinator(Stage):
             plan.txn.reply = plan.final_reply()
             self.claims.on_committed(plan.txn)
             if plan.txn.is_repeatable and not plan.has_replies:
-                self.order.requeue(plan.txn)
+                self.retries.after_lost_replies(plan.txn)
         txns = [txn for plan in plans for txn in plan.unanswered]
         self.order.send_all(txns, [txn.reply for txn in txns])
 
