@@ -14,8 +14,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
 from typing import TypeVar
 
-from comity.store.engines import EngineReader
+from comity.store.engines import EngineReader, EngineView
 from comity.store.engines.disk_speed import NS_PER_RECORD, SLOW_READ_NS, DiskSpeed
+from comity.store.engines.key_slices import KeySlice
 from comity.store.engines.steps import RecordOrGap, scan_in_steps, without_gaps
 from comity.store.errors import Uncached
 from comity.units import MILLISECOND_NS
@@ -119,11 +120,11 @@ class RecordReader:
         read = iter(found)
         return [fetched[key] if key in fetched else next(read) for key in keys]
 
-    def timed(self, records: Iterator[RecordOrGap]) -> Iterator[RecordOrGap]:
-        """Yield a scan's records. A range cannot be fetched, but its waits make a read count as long."""
+    def scan(self, engine: EngineReader, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
+        """Yield a range in steps. A range cannot be fetched, but its waits make a read count as long."""
         speed, clock_ns = self.speed, self.speed.clock_ns
         began_ns, fast_records = clock_ns(), 0
-        for record in records:
+        for record in scan_in_steps(engine, start, end):
             if record[1] is not None and (took_ns := clock_ns() - began_ns) > SLOW_READ_NS + len(record[1]):
                 speed.observe(0, fast_records, 0)
                 speed.observe(took_ns, 1, len(record[1]))
@@ -135,7 +136,7 @@ class RecordReader:
     def scan_slices(
         self, engine: EngineReader, start: bytes, end: bytes, on_gap: Callable[[], object]
     ) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Read a long range that is needed only once, some records ahead."""
+        """Like `scan`, for a long range that is read once. It reads some records ahead."""
         return self.in_slices(without_gaps(scan_in_steps(engine, start, end, fills_cache=False), on_gap))
 
     def in_slices(self, records: Iterator[_Item]) -> Iterator[list[_Item]]:
@@ -151,29 +152,21 @@ class RecordReader:
             yield found
             began_ns = speed.clock_ns()
 
-    def read_ahead(
-        self, records: Iterator[RecordOrGap], count: int, max_bytes: int, on_slice: Callable[[int], object]
-    ) -> list[RecordOrGap]:
-        """Return `count` items of a scan, and account for its waits. Stop after a gap or `max_bytes`.
-        `on_slice` gets the number of items in each slice.
-        """
-        found: list[RecordOrGap] = []
-        clock_ns = self.speed.clock_ns
-        while wanted := min(count - len(found), 1 if self.speed.is_slow() else MAX_SLICE_RECORDS):
-            began_ns, before, size, record = clock_ns(), len(found), 0, None
-            for item in islice(records, wanted):
-                found.append(item)
-                if (record := item[1]) is None or (size := size + len(record)) >= max_bytes:
-                    break
-            took_ns, read = clock_ns() - began_ns, len(found) - before
-            self.speed.observe(took_ns, read, size)
-            if took_ns > SLOW_READ_NS + read * NS_PER_RECORD + size:
+    def while_fast(self, engine: EngineReader | EngineView, slices: Iterator[KeySlice]) -> Iterator[KeySlice]:
+        """Yield the `key_slices` of an engine until the disk is slow, and account for their waits."""
+        speed = self.speed
+        while not speed.is_slow():
+            began_ns = speed.clock_ns()
+            if (found := next(slices, None)) is None:
+                return
+            took_ns, (keys, records, size) = speed.clock_ns() - began_ns, found
+            allowed_ns = SLOW_READ_NS + len(keys) * NS_PER_RECORD
+            if took_ns > allowed_ns + size:  # Large records that were left out would explain it.
+                size += sum([len(engine.get(key) or b"") for key in keys if key not in records])
+            speed.observe(took_ns, len(keys), size)
+            if took_ns > allowed_ns + size:
                 self._report_wait(took_ns)
-            on_slice(read)
-            max_bytes -= size
-            if record is None or max_bytes <= 0:
-                break
-        return found
+            yield keys, records, size
 
     def _report_wait(self, took_ns: int) -> None:
         if took_ns < MAX_HEALTHY_READ_NS:

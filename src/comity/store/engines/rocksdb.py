@@ -39,6 +39,7 @@ from rocksdict import (
 from comity.store.engines import MAX_SKIPPED_RECORDS, ROCKSDB_THREADS
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
 from comity.store.engines.compaction import CompactionPolicy
+from comity.store.engines.key_slices import KEY_SLICE_BYTES, KeyLister, KeySlice, KeyTest
 from comity.store.engines.layout import spans_families
 from comity.store.engines.manifest import Mark, advance_mark, verify_before_opening
 from comity.store.engines.table_files import DamagedFileError
@@ -178,7 +179,7 @@ class RocksView:
         self._engine.on_view_closed(self)
 
 
-class RocksEngine:
+class RocksEngine(KeyLister):
     """An `Engine` backed by a RocksDB database in its own directory, which is created if missing."""
 
     def __init__(
@@ -403,19 +404,44 @@ class RocksEngine:
         return self._scan(ReadOptions(), start, end)
 
     def scan_bounded(self, start: bytes, end: bytes, fills_cache: bool) -> Iterator[tuple[bytes, bytes]]:
-        options = ReadOptions() if fills_cache else bulk_read_options()
-        options.set_max_skippable_internal_keys(MAX_SKIPPED_RECORDS)
-        return self._scan(options, start, end)
+        return self._scan(_bounded(ReadOptions() if fills_cache else bulk_read_options()), start, end)
 
     def scan_once(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self._scan(bulk_read_options(), start, end)
 
     def _scan(self, options: ReadOptions, start: bytes, end: bytes) -> Scan:
+        return self.scan_iterator(self._iterator(options, end), start, end)
+
+    def _iterator(self, options: ReadOptions, end: bytes) -> RdictIter:
         options.set_readahead_size(SHORT_READ_AHEAD_BYTES)
         # The seek is the lower bound: in rocksdict 0.3.29, `set_iterate_lower_bound` sets the upper one.
         # RocksDB keeps only a pointer to `end`, which the scan keeps alive.
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
-        return self.scan_iterator(self._require_database().iter(options), start, end)
+        return self._require_database().iter(options)
+
+    def key_slices(
+        self, start: bytes, end: bytes, counts: Iterable[int], is_wanted: KeyTest
+    ) -> Iterator[KeySlice]:
+        iterator = self._iterator(_bounded(ReadOptions()), end)
+        try:
+            iterator.seek(start)
+            for count in counts:
+                keys, records, size = [], {}, 0
+                for _ in range(count):
+                    if (key := iterator.key()) is None or size >= KEY_SLICE_BYTES:
+                        break
+                    keys.append(key)
+                    if is_wanted(key):
+                        records[key] = record = iterator.value()
+                        size += len(record)
+                    iterator.next()
+                yield keys, records, size
+                if key is None:
+                    with contextlib.suppress(TooManyDeletedError):
+                        self.check_status(iterator)
+                    return
+        finally:
+            del iterator  # See `scan_iterator`.
 
     def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Scan:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
@@ -495,6 +521,11 @@ class RocksEngine:
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
             self._advance_mark()
+
+
+def _bounded(options: ReadOptions) -> ReadOptions:
+    options.set_max_skippable_internal_keys(MAX_SKIPPED_RECORDS)
+    return options
 
 
 def _size_of(puts: Puts) -> int:

@@ -3,27 +3,12 @@
 from __future__ import annotations
 
 import re
-from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
-from itertools import accumulate
 
 from comity.store.compat.glob import MAX_COMPARISONS, longest_literal, matcher
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.errors import CommandError
-
-_RARE = 8
-"""If at most one of this many names has a pattern's literal part, it pays to search them as one text."""
-
-
-def _holding(literal: bytes, items: list[bytes], joined: bytes) -> list[bytes]:
-    """Return the items in which `literal` begins, given their concatenation."""
-    ends, found, at = list(accumulate(map(len, items))), [], 0
-    while (at := joined.find(literal, at)) >= 0:
-        number = bisect_right(ends, at)
-        found.append(items[number])
-        at = ends[number]
-    return found
 
 
 @lru_cache(maxsize=256)
@@ -40,7 +25,8 @@ class NameFilter:
 
     def __init__(self, pattern: bytes, matches: Callable[[bytes], object | None] | None = None) -> None:
         self._matches = matches or matcher(pattern)
-        self._literal, self._has_literal = _literal_search(pattern)
+        self._literal, self.has_literal = _literal_search(pattern)
+        """`has_literal` is a quick test that every matching name passes, also with a prefix."""
         self.is_exact = True
         """False once keys were kept that could not be tested. The caller must then test what it gets."""
 
@@ -56,13 +42,9 @@ class NameFilter:
         """Return the items that are kept. Each has a key's name from the offset `name_at` on."""
         # Looking for the pattern's literal part is several times faster than matching.
         if self._literal and len(joined := b"".join(items)) <= MAX_COMPARISONS:
-            count = joined.count(self._literal)
-            if not count:
+            if self._literal not in joined:
                 return []
-            if count * _RARE <= len(items):
-                items = _holding(self._literal, list(items), joined)
-            else:
-                items = list(filter(self._has_literal, items))
+            items = list(filter(self.has_literal, items))
         matches = self._matches
         try:
             return [item for item in items if matches(item[name_at:])]

@@ -5,24 +5,24 @@ passing each through `WriteBackCache.walk_step`, and leaves the rest to that: de
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain, islice, takewhile
-from operator import itemgetter
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from xxhash import xxh3_64_digest
 
+from comity.store.compat.glob import MAX_COMPARISONS
+from comity.store.engines.key_slices import key_slices
 from comity.store.engines.layout import ABSENT, HASH_BYTES, VALUE, Cell, prefix_end
-from comity.store.engines.steps import RecordOrGap
+from comity.store.engines.reader import MAX_SLICE_RECORDS
 from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import FIRST_PLACE, without_probe_keys
-from comity.store.state.write_back_cache import STEP_DELETED_KEYS, WriteBackCache
+from comity.store.state.write_back_cache import STEP_DELETED_KEYS, UNDECODED, WriteBackCache
 from comity.store.values.records import decode_header
 
 MAX_HEAD_KEYS = 10_000
 MAX_HEAD_BYTES = 4 << 20
 """About the most keys that are treated together, and the size of their records."""
-_key_of = itemgetter(0)
 
 
 class PageWalk(NamedTuple):
@@ -41,50 +41,52 @@ def walk_page(
     """Begin a `walk_step` for a page that ends after `count` keys, or after `max_bytes` of their names."""
     family = cache.family
     start, place_at, name_at = family + position.to_bytes(HASH_BYTES), len(family), len(family) + HASH_BYTES
-    stored = cache.scan_engine(start, prefix_end(family))
-    ahead = cache.rows.reader.read_ahead(
-        stored, min(count + 1, MAX_HEAD_KEYS), MAX_HEAD_BYTES, cache.rows.step_many
-    )
-    keys, held = _head(cache, start, ahead)
+    keys, held = _head(cache, start, min(count + 1, MAX_HEAD_KEYS), names)
     size = len(b"".join(keys)) - name_at * len(keys)
-    if size >= max_bytes:
+    if size >= min(max_bytes, MAX_COMPARISONS):  # The pattern's error for a longer name must not be lost.
         keys, size = [], 0
-    # Whether the page ends depends on the buckets of the last two keys, so these are never omitted.
     kept = keys
-    if names is not None:
-        kept = names.select(keys[:-2], name_at) + keys[-2:]
-        held = [held[bisect_left(keys, key)] for key in kept]
+    if names is not None and len(keys) > 2:
+        # Whether the page ends depends on the buckets of the last two keys, so these are never omitted.
+        kept = names.select(list(filter(keys[-2].__gt__, held)), name_at) + keys[-2:]
     head = [
-        (key[place_at:], decode_header(record) if isinstance(record, bytes) else record)
-        for key, (_, record) in zip(kept, held, strict=False)
+        (key[place_at:], decode_header(cell) if isinstance(cell := held.get(key, UNDECODED), bytes) else cell)
+        for key in kept
     ]
 
     def rest() -> Iterator[tuple[bytes, Cell]]:
         resume = keys[-1] + b"\0" if keys else start
-        records = chain(ahead[bisect_left(ahead, resume, key=_key_of) :], cache.timed(stored))
         is_wanted = None if names is None else names.select_one
         max_deleted = STEP_DELETED_KEYS + 2 * count
-        yield from without_probe_keys(
-            cache.walk_step_over(records, resume[place_at:], is_wanted, max_deleted)
-        )
+        yield from without_probe_keys(cache.walk_step_from(resume[place_at:], is_wanted, max_deleted))
 
     omitted_bytes = size - (sum(map(len, kept)) - name_at * len(kept))
     return PageWalk(chain(head, rest()), len(keys) - len(kept), omitted_bytes)
 
 
 def _head(
-    cache: WriteBackCache, start: bytes, ahead: list[RecordOrGap]
-) -> tuple[list[bytes], Sequence[tuple[bytes, bytes | Cell]]]:
-    """Return the first engine keys from `start` on as a flush would leave them, and a list that begins with
-    the same keys, each with its record or cell. They are no more than `ahead` has, and end before any
-    deleted key and any that may be the probe's.
+    cache: WriteBackCache, start: bytes, count: int, names: NameFilter | None
+) -> tuple[list[bytes], dict[bytes, bytes | Cell]]:
+    """Return up to `count` engine keys from `start` on as a flush would leave them. They end before any
+    deleted key and any that may be the probe's. Also return, in order, the records or cells of at least
+    those that may match.
     """
-    has_gap = ahead and ahead[-1][1] is None
-    held = cast("Sequence[tuple[bytes, bytes | Cell]]", ahead[:-1] if has_gap else ahead)
-    keys, end = list(map(_key_of, held)), cache.family + FIRST_PLACE
+    engine, is_wanted = cache.scanned_engine(), len if names is None else names.has_literal
+    counts = [min(left, MAX_SLICE_RECORDS) for left in range(count, 0, -MAX_SLICE_RECORDS)]
+    slices = key_slices(engine, start, prefix_end(cache.family), counts, is_wanted)
+    keys: list[bytes] = []
+    held: dict[bytes, bytes | Cell] = {}
+    room = MAX_HEAD_BYTES
+    for found, records, size in cache.rows.reader.while_fast(engine, slices):
+        keys += found
+        held.update(records)
+        cache.rows.step_many(len(found))
+        if (room := room - size) <= 0:
+            break
+    end = cache.family + FIRST_PLACE
     if keys and (cache.dirty or cache.flushing) and (unflushed := _unflushed_cells(cache, start, keys)):
-        held = sorted((dict(held) | unflushed).items(), key=_key_of)[: len(keys)]
-        keys = list(map(_key_of, held))
+        keys = sorted([*keys, *unflushed.keys() - keys])[: len(keys)]
+        held = dict(sorted((held | unflushed).items()))
         end = min([end, *[key for key, cell in unflushed.items() if cell[VALUE] is None]])
     del keys[bisect_left(keys, end) :]
     return keys, held

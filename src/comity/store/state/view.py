@@ -79,8 +79,8 @@ class KeysView(CommandContext):
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
         return scan_in_steps(self._scanned, start, end)
 
-    def timed(self, stored: Iterator[RecordOrGap]) -> Iterator[RecordOrGap]:
-        return stored
+    def scanned_engine(self) -> EngineView:
+        return self._scanned
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
         records, count = without_gaps(self.scan_engine(start, end), self.rows.report_progress), 1

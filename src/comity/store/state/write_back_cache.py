@@ -18,7 +18,7 @@ from xxhash import xxh3_64_digest
 
 from comity.store.cache_pool import CachePool
 from comity.store.compat.cursors import bucket_start
-from comity.store.engines import MAX_SKIPPED_RECORDS, Engine, EngineReader, layout
+from comity.store.engines import MAX_SKIPPED_RECORDS, Engine, EngineReader, EngineView, layout
 from comity.store.engines.layout import ABSENT, VALUE, Cell
 from comity.store.engines.staged import StagedEngine
 from comity.store.engines.steps import RecordOrGap, scan_in_steps, until_gap
@@ -331,10 +331,7 @@ class WriteBackCache:
         No key may be written during the iteration. It crosses any number of deleted keys, and reports its
         progress meanwhile. Work that can continue later uses `walk_step` instead.
         """
-        start = position.to_bytes(layout.HASH_BYTES)
-        return self._existing(
-            self._merge(self._stored_from(start), self.unflushed_hashed_keys(start), is_wanted)
-        )
+        return self._existing(self._walk_with_deleted(position.to_bytes(layout.HASH_BYTES), is_wanted))
 
     def walk_step(
         self, position: int, is_wanted: PlaceTest | None = None, max_deleted: int = STEP_DELETED_KEYS
@@ -344,15 +341,14 @@ class WriteBackCache:
 
         Replicas stop at different places, so the effect of a log entry must not depend on this.
         """
-        start = position.to_bytes(layout.HASH_BYTES)
-        return self.walk_step_over(self._stored_from(start), start, is_wanted, max_deleted)
+        return self.walk_step_from(position.to_bytes(layout.HASH_BYTES), is_wanted, max_deleted)
 
-    def walk_step_over(
-        self, stored: Iterable[RecordOrGap], start: bytes, is_wanted: PlaceTest | None, max_deleted: int
+    def walk_step_from(
+        self, start: bytes, is_wanted: PlaceTest | None, max_deleted: int
     ) -> Iterator[tuple[bytes, Cell]]:
-        """Like `walk_step`, given the engine's records from `start` on: a hash, which a key may follow."""
+        """Like `walk_step`. `start` is a hash, which a key may follow."""
         last = start
-        for place, cell in self._merge(stored, self.unflushed_hashed_keys(start), is_wanted):
+        for place, cell in self._walk_with_deleted(start, is_wanted):
             if cell[VALUE] is not None:
                 last = place
                 yield place, cell
@@ -364,8 +360,9 @@ class WriteBackCache:
                     yield stop, STOPPED
                     return
 
-    def _stored_from(self, start: bytes) -> Iterator[RecordOrGap]:
-        return self.timed(self.scan_engine(self.family + start, layout.prefix_end(self.family)))
+    def _walk_with_deleted(self, start: bytes, is_wanted: PlaceTest | None) -> Iterator[tuple[bytes, Cell]]:
+        stored = self.scan_engine(self.family + start, layout.prefix_end(self.family))
+        return self._merge(stored, self.unflushed_hashed_keys(start), is_wanted)
 
     def _existing(self, cells: Iterable[tuple[bytes, Cell]]) -> Iterator[tuple[bytes, Cell]]:
         for each in cells:
@@ -468,11 +465,11 @@ class WriteBackCache:
 
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[RecordOrGap]:
         """Yield the flushed records in a range of engine keys, and the gaps between them."""
-        return scan_in_steps(self.engine, start, end)
+        return self.rows.reader.scan(self.engine, start, end)
 
-    def timed(self, stored: Iterator[RecordOrGap]) -> Iterator[RecordOrGap]:
-        """Account for the waits of a `scan_engine` that is read record by record."""
-        return self.rows.reader.timed(stored)
+    def scanned_engine(self) -> EngineReader | EngineView:
+        """Return what `scan_engine` reads."""
+        return self.engine
 
     def scan_engine_slices(self, start: bytes, end: bytes) -> Iterator[list[tuple[bytes, bytes]]]:
         """Like `scan_engine`, for a long range."""
