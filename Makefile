@@ -212,7 +212,7 @@ bench: setup
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		celery huey dramatiq flask-limiter django-redis kubernetes-validate "dask[distributed]" \
+		celery dramatiq flask-limiter django-redis kubernetes-validate "dask[distributed]" \
 		langgraph langgraph-checkpoint-redis pyrate-limiter cashews saq
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
