@@ -23,6 +23,13 @@ class Machine:
     name: str
     cuts: int = 0
     """How many faults cut it off."""
+    is_off: bool = False
+    power_losses: int = 0
+
+    def lose_power(self) -> None:
+        """Go off, and forget all connections without telling their peers."""
+        self.is_off = True
+        self.power_losses += 1
 
 
 class Life:

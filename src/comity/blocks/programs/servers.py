@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from comity.blocks.programs.lives import Life
 from comity.blocks.programs.pipes import Pipe
 from comity.blocks.programs.transports import Address, Transport
+
+_ALWAYS_WAITS_FOR_CLIENTS = sys.version_info >= (3, 12, 1)
+"""Before, `wait_closed` returns at once if the server is closed."""
+_CANCELLING_CLOSES_CLIENTS = "close_clients" in asyncio.Server.serve_forever.__code__.co_names
+"""Whether this Python's `serve_forever` does so, which differs between patch releases."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +41,10 @@ class Server(asyncio.AbstractServer):
         self._context = life.new_context()
         self._is_serving = False
         self._closed = asyncio.Event()
-        self._clients: list[Transport] = []
+        self._deserted = asyncio.Event()
+        """Set once it is closed and has no clients."""
+        self._is_serving_forever = False
+        self._clients: dict[Transport, None] = {}
         self.sockets: tuple[_Socket, ...] = (_Socket(address),)
         bound[address], life.resources[self] = self, self.close
 
@@ -42,8 +52,13 @@ class Server(asyncio.AbstractServer):
         """Accept a connection at once, as the operating system does even for a paused process."""
         context = self._context.copy()
         transport = Transport(context, incoming, outgoing, self._address, peer)
-        self._clients = [*(each for each in self._clients if not each.is_closing()), transport]
+        self._clients[transport], transport.on_lost = None, self._forget
         self._life.loop.call_soon(transport.start, self._new_protocol, context=context)
+
+    def _forget(self, client: Transport) -> None:
+        del self._clients[client]
+        if self._closed.is_set() and not self._clients:
+            self._deserted.set()
 
     def close(self) -> None:
         if not self._closed.is_set():
@@ -51,6 +66,8 @@ class Server(asyncio.AbstractServer):
             self._is_serving, self.sockets = False, ()
             self._life.resources.pop(self, None)
             del self._bound[self._address]
+            if not self._clients:
+                self._deserted.set()
 
     def close_clients(self) -> None:
         """Close the connections that it has accepted."""
@@ -74,12 +91,18 @@ class Server(asyncio.AbstractServer):
         self._is_serving = True
 
     async def serve_forever(self) -> None:
+        if self._is_serving_forever:
+            raise RuntimeError("the server is already in serve_forever")
         await self.start_serving()
-        try:
+        self._is_serving_forever = True
+        with suppress(asyncio.CancelledError):
             await self._closed.wait()
-        finally:
-            self.close()
+        self.close()
+        if _CANCELLING_CLOSES_CLIENTS:
+            self.close_clients()
+        await self.wait_closed()
         raise asyncio.CancelledError
 
     async def wait_closed(self) -> None:
-        await self._closed.wait()
+        if _ALWAYS_WAITS_FOR_CLIENTS or not self._closed.is_set():
+            await self._deserted.wait()
