@@ -22,7 +22,9 @@ _NODE_FAULTS = {
 }
 """The name of each in the simulator, and its description."""
 _PROCESS_FAULTS = ("pause", "cut-off", "kill")
-KINDS = (*_NODE_FAULTS, "lost-reply", *_PROCESS_FAULTS)
+DEFAULT_KINDS = (*_NODE_FAULTS, "lost-reply", *_PROCESS_FAULTS)
+KINDS = (*DEFAULT_KINDS, "power-loss")
+"""A power loss is no default, because the connections that it leaves half open outlast the call."""
 MEAN_GAPS_S = (0.5, 1.0, 2.0)
 """Each call draws one of these as its mean time between faults."""
 SHORT_MS = (50, 300, 1500, 4000)
@@ -78,6 +80,7 @@ class Injection:
             **dict.fromkeys(_NODE_FAULTS, bool(nodes)),
             **dict.fromkeys(_PROCESS_FAULTS, bool(processes)),
             "kill": bool(running),
+            "power-loss": bool(nodes or running),
             "partition": bool(nodes) and len(self._cluster.processes) > 1,
             "lost-reply": self._is_free(0),
         }
@@ -86,6 +89,8 @@ class Injection:
         kind = self._random.choice(possible)
         if kind in _NODE_FAULTS:
             self._strike_node(kind, nodes)
+        elif kind == "power-loss":
+            self._cut_power(self._random.choice([*nodes, *running]))
         elif kind in _PROCESS_FAULTS:
             self._strike_process(kind, self._random.choice(running if kind == "kill" else processes))
         else:
@@ -101,6 +106,18 @@ class Injection:
         duration_ms = self._draw_ms(node, SHORT_MS)
         self._run.record(description.format(node, duration_ms / 1000))
         self._nemesis.inject(Fault(at_ms=0, kind=name, nodes=(node,), duration_ms=duration_ms))
+
+    def _cut_power(self, target: int | SimulatedProcess) -> None:
+        if isinstance(target, SimulatedProcess):
+            down_ns = self._draw_ms(target.name, SHORT_MS) * MILLISECOND_NS
+            target._kill_for(down_ns, cuts_power=True)
+            return
+        duration_ms, loop = self._draw_ms(target, SHORT_MS), self._run.loop
+        self._run.record(f"cut the power of node {target} for {duration_ms / 1000:g} s")
+        machine = loop.machines[f"node{target}"]
+        machine.lose_power()
+        self._nemesis.inject(Fault(at_ms=0, kind="crash", nodes=(target,), duration_ms=duration_ms))
+        self._world.after(duration_ms * MILLISECOND_NS, loop.links.power_on, machine)
 
     def _strike_process(self, kind: str, process: SimulatedProcess) -> None:
         duration_ms = self._draw_ms(process.name, SHORT_MS if kind == "kill" else LONG_MS)
