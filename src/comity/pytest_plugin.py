@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 _SESSION_STORE: pytest.StashKey[Store] = pytest.StashKey()
 _RECORDING: pytest.StashKey[Any] = pytest.StashKey()
+_SEED_LOG: pytest.StashKey[tuple[int, str]] = pytest.StashKey()
 _SIMULATION = "comity_simulation"
 _SIMULATION_DEFAULTS = {"seeds": 20, "nodes": 3, "timeout_s": 600}
 
@@ -71,12 +72,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--comity-seed", type=int, metavar="N", help="Run simulations with this seed only.")
     group.addoption("--comity-seeds", type=int, metavar="N", help="Run simulations with the seeds 1 to N.")
     group.addoption(
+        "--comity-faults",
+        metavar="LIST",
+        help="With --comity-seed, inject only the faults that a report lists, and run just once.",
+    )
+    group.addoption(
+        "--comity-shrink",
+        type=float,
+        metavar="SECONDS",
+        help="Spend about this long on leaving out a failure's needless faults (default: 20).",
+    )
+    group.addoption(
         "--comity-save", metavar="DIR", help="Save histories that fail their consistency check in DIR."
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register comity's markers."""
+    """Register comity's markers, and check its options."""
+    _chosen_faults(config)
     config.addinivalue_line(
         "markers", "comity_simulation(seeds=20, nodes=3, timeout_s=600): configure the fixture of that name."
     )
@@ -166,7 +179,7 @@ def _run_seeds(item: pytest.Function) -> None:
     from asyncio import CancelledError
 
     from comity.blocks._arguments import integer
-    from comity.blocks.programs.seeds import SeededTest
+    from comity.blocks.programs.seeds import SHRINK_S, SeededTest
 
     marker, config = item.get_closest_marker(_SIMULATION), item.config
     options = _SIMULATION_DEFAULTS | dict(marker.kwargs if marker else {})
@@ -186,15 +199,53 @@ def _run_seeds(item: pytest.Function) -> None:
 
     seed, count = config.getoption("--comity-seed"), config.getoption("--comity-seeds")
     count = integer("seeds", options["seeds"] if count is None else count)
-    path = os.path.relpath(item.path, config.invocation_params.dir)
-    name = shlex.quote(f"{path}::{item.nodeid.partition('::')[2]}")
+    shrink_s = config.getoption("--comity-shrink")
     SeededTest(
         test,
         options["nodes"],
         failures=(Exception, pytest.fail.Exception, BaseExceptionGroup, CancelledError, SystemExit),
-        command=lambda seed: f"pytest {name} --comity-seed={seed}",
+        command=partial(_repeating_command, item),
         may_repeat=lambda error: "pytest-timeout" not in str(error),  # Its alarm rings only once.
-    ).run(range(1, count + 1) if seed is None else [seed])
+        shrink_s=SHRINK_S if shrink_s is None else shrink_s,
+        show_log=lambda seed, log: item.stash.__setitem__(_SEED_LOG, (seed, log)),
+    ).run(range(1, count + 1) if seed is None else [seed], _chosen_faults(config))
+
+
+def _chosen_faults(config: pytest.Config) -> list[str] | None:
+    if (text := config.getoption("--comity-faults")) is None:
+        return None
+    from comity.blocks.programs.selection import parse_labels
+
+    if config.getoption("--comity-seed") is None:
+        raise pytest.UsageError("--comity-faults needs --comity-seed")
+    try:
+        return parse_labels(text)
+    except ValueError as error:
+        raise pytest.UsageError(f"--comity-faults: {error}") from None
+
+
+def _repeating_command(item: pytest.Item, seed: int, faults: Sequence[str] | None) -> str:
+    from comity.blocks.programs.selection import format_labels
+
+    path = os.path.relpath(item.path, item.config.invocation_params.dir)
+    name = shlex.quote(f"{path}::{item.nodeid.partition('::')[2]}")
+    command = f"pytest {name} --comity-seed={seed}"
+    return command if faults is None else f"{command} --comity-faults={format_labels(faults)}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Replace the output that pytest has captured from all runs by that of the reported one."""
+    report = yield
+    if _SEED_LOG in item.stash:
+        seed, log = item.stash[_SEED_LOG]
+        mixed = {f"Captured {kind} call" for kind in ("log", "stdout", "stderr")}
+        report.sections = [section for section in report.sections if section[0] not in mixed]
+        if log:
+            report.sections.append((f"Captured log and output of seed {seed}", log))
+        if report.when == "teardown":  # A plugin may run the test again.
+            del item.stash[_SEED_LOG]
+    return report
 
 
 @pytest.hookimpl(wrapper=True)

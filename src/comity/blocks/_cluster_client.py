@@ -8,6 +8,8 @@ from typing import Any
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory, diverts
+from comity.blocks.programs.output import current_process
+from comity.blocks.programs.traffic import Tap
 from comity.checkers import Event
 from comity.formats.calls import (
     Command,
@@ -45,13 +47,13 @@ def _is_reply(parsed: Any) -> bool:
 class Connection(RespConnection):
     """A connection with one command at a time, which it records in the history."""
 
-    def __init__(self, cluster: Cluster, history: CommandHistory, node: int) -> None:
+    def __init__(self, cluster: Cluster, history: CommandHistory, node: int, tap: Tap) -> None:
         super().__init__(cluster, node)
         if not self.node_is_listening:
             raise ConnectionRefusedError(f"node {node} is down, so the command was not sent")
         self.open("127.0.0.1:1")
         self._reader = hiredis.Reader(replyError=error_of)
-        self._history = history
+        self._history, self._tap = history, tap
         self._replies: list[Any] = []
         self._invocation: Event | None = None
         self._diverted_by = ""
@@ -80,6 +82,7 @@ class Connection(RespConnection):
             elif name == b"UNWATCH":
                 self.transaction.discard(b"WATCH")
         self._replies.clear()
+        self._tap.sent(current_process(), request)
         self.write(request)
 
     def reply(self) -> Any:
@@ -96,6 +99,7 @@ class Connection(RespConnection):
         return reply
 
     def received(self, connection: int, data: bytes) -> None:
+        self._tap.received(data)
         self._replies.extend(filter(_is_reply, self.parse_replies(data)))
         if self._replies and self._invocation is not None:
             self._history.complete(self._invocation, self._replies[0])

@@ -81,7 +81,7 @@ class Endpoint:
             data = bytes(self._unread[:most_bytes])
             if not peek:
                 del self._unread[:most_bytes]
-                self._incoming.release(len(data))
+                self._incoming.release(data)
             return data
         if not self.is_readable:
             raise _error(errno.EAGAIN)

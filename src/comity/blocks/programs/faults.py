@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from comity.blocks.programs.processes import SimulatedProcess
 from comity.blocks.programs.runs import Run
+from comity.blocks.programs.selection import Strike
 from comity.simulator.faults.injector import Nemesis
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault
@@ -50,7 +51,7 @@ class Injection:
         while (gap_s := self._random.uniform(0, 2 * mean_s)) < self._left_s():
             await asyncio.sleep(gap_s)
             if self._left_s() > 0.001:
-                self._strike(kinds)
+                self._strike(self._run.loop.links.selection.next_strike(self._random.random()), kinds)
         await asyncio.sleep(self._left_s())
         self._run.record("heal")
         self._cluster.network.heal()
@@ -64,12 +65,12 @@ class Injection:
     def _is_free(self, target: int | str) -> bool:
         return self._busy_until_ns.get(target, -1) < self._world.now_ns
 
-    def _draw_ms(self, target: int | str, choices: Sequence[int]) -> int:
-        duration_ms = min(self._random.choice(choices), int(self._left_s() * 1000))
+    def _draw_ms(self, strike: Strike, target: int | str, choices: Sequence[int]) -> int:
+        duration_ms = min(strike.random.choice(choices), int(self._left_s() * 1000))
         self._busy_until_ns[target] = self._world.now_ns + duration_ms * MILLISECOND_NS
         return duration_ms
 
-    def _strike(self, kinds: Sequence[str]) -> None:
+    def _strike(self, strike: Strike, kinds: Sequence[str]) -> None:
         """Inject one fault of a kind that has a target now."""
         nodes = [n for n, node in self._cluster.processes.items() if node.host and self._is_free(n)]
         victims = self._run.processes.values() if self._victims is None else self._victims
@@ -86,41 +87,51 @@ class Injection:
         }
         if not (possible := [kind for kind in kinds if has_target[kind]]):
             return
-        kind = self._random.choice(possible)
+        kind = strike.random.choice(possible)
         if kind in _NODE_FAULTS:
-            self._strike_node(kind, nodes)
+            self._strike_node(strike, kind, nodes)
         elif kind == "power-loss":
-            self._cut_power(self._random.choice([*nodes, *running]))
+            self._cut_power(strike, strike.random.choice([*nodes, *running]))
         elif kind in _PROCESS_FAULTS:
-            self._strike_process(kind, self._random.choice(running if kind == "kill" else processes))
+            self._strike_process(strike, kind, strike.random.choice(running if kind == "kill" else processes))
         else:
             links = self._run.loop.links
-            links.lossy_until_ns = self._world.now_ns + self._draw_ms(0, SHORT_MS[1:3]) * MILLISECOND_NS
-            links.silent_until_ns = self._end_ns
+            links.lossy_until_ns = (
+                self._world.now_ns + self._draw_ms(strike, 0, SHORT_MS[1:3]) * MILLISECOND_NS
+            )
+            links.silent_until_ns, links.loser = self._end_ns, strike
 
-    def _strike_node(self, kind: str, nodes: list[int]) -> None:
-        node, leader = self._random.choice(nodes), self._cluster.leader()
-        if leader is not None and leader.number in nodes and self._random.random() < 0.3:
+    def _strike_node(self, strike: Strike, kind: str, nodes: list[int]) -> None:
+        node, leader = strike.random.choice(nodes), self._cluster.leader()
+        prefers_leader = strike.random.random() < 0.3
+        if leader is not None and leader.number in nodes and prefers_leader:
             node = leader.number
         name, description = _NODE_FAULTS[kind]
-        duration_ms = self._draw_ms(node, SHORT_MS)
+        duration_ms = self._draw_ms(strike, node, SHORT_MS)
+        if not strike.admit():
+            return
         self._run.record(description.format(node, duration_ms / 1000))
         self._nemesis.inject(Fault(at_ms=0, kind=name, nodes=(node,), duration_ms=duration_ms))
 
-    def _cut_power(self, target: int | SimulatedProcess) -> None:
+    def _cut_power(self, strike: Strike, target: int | SimulatedProcess) -> None:
         if isinstance(target, SimulatedProcess):
-            down_ns = self._draw_ms(target.name, SHORT_MS) * MILLISECOND_NS
-            target._kill_for(down_ns, cuts_power=True)
+            down_ns = self._draw_ms(strike, target.name, SHORT_MS) * MILLISECOND_NS
+            if strike.admit():
+                target._kill_for(down_ns, cuts_power=True)
             return
-        duration_ms, loop = self._draw_ms(target, SHORT_MS), self._run.loop
+        duration_ms, loop = self._draw_ms(strike, target, SHORT_MS), self._run.loop
+        if not strike.admit():
+            return
         self._run.record(f"cut the power of node {target} for {duration_ms / 1000:g} s")
         machine = loop.machines[f"node{target}"]
         machine.lose_power()
         self._nemesis.inject(Fault(at_ms=0, kind="crash", nodes=(target,), duration_ms=duration_ms))
         self._world.after(duration_ms * MILLISECOND_NS, loop.links.power_on, machine)
 
-    def _strike_process(self, kind: str, process: SimulatedProcess) -> None:
-        duration_ms = self._draw_ms(process.name, SHORT_MS if kind == "kill" else LONG_MS)
+    def _strike_process(self, strike: Strike, kind: str, process: SimulatedProcess) -> None:
+        duration_ms = self._draw_ms(strike, process.name, SHORT_MS if kind == "kill" else LONG_MS)
+        if not strike.admit():
+            return
         if kind == "kill":
             process._kill_for(duration_ms * MILLISECOND_NS)
         elif kind == "pause":

@@ -1,27 +1,44 @@
-"""Runs a test on one new cluster for each seed, and explains its first failure."""
+"""Runs a test on one new cluster for each seed, and explains its first failure.
+
+The explanation runs the test again: once to see whether it repeats, and then with fewer and fewer of the
+injected faults. Whatever the test changes outside its cluster, it changes each time.
+"""
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
-import io
 import re
-from collections.abc import Callable, Iterable
-from contextlib import redirect_stderr, redirect_stdout
+import time
+import traceback
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from comity.blocks.cluster import SimulatedCluster
+from comity.blocks.programs.output import Output
+from comity.blocks.programs.report import command_lines, log_lines
+from comity.blocks.programs.traffic import Exchange
 
+SHRINK_S = 20
 SAME = "A second run of this seed was the same."
 DIFFERENT = (
     "A second run of this seed was DIFFERENT: {}. The test depends on something that the seed does not "
     "decide, such as state from an earlier seed, the order of a set, or a file."
 )
+MAX_EVENTS_FACTOR = 4
+"""A run with fewer faults is given up once it is this much longer than the failing one."""
 
 
 @dataclass
 class _Outcome:
     error: BaseException | None
     faults: list[tuple[float, str]]
+    labels: list[str]
+    """The injected faults that took effect."""
     trace: str
+    event_count: int
+    exchanges: list[Exchange]
+    output: Output
 
     @property
     def verdict(self) -> str:
@@ -30,42 +47,152 @@ class _Outcome:
         message = re.sub(r"0x[0-9a-f]+", "0x...", str(self.error).partition("\n")[0])
         return f"it raised {type(self.error).__name__}: {message}"
 
+    def difference_from(self, first: _Outcome) -> str | None:
+        if self.verdict != first.verdict:
+            return self.verdict
+        if (self.trace, self.faults) != (first.trace, first.faults):
+            return "it failed alike, but after other events"
+        return None
+
+
+def _signature(error: BaseException) -> object:
+    """Return what failures of one kind share: type, line and, except for an assertion's values, wording."""
+    if isinstance(error, BaseExceptionGroup):
+        return frozenset(map(_signature, error.exceptions))
+    places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    wording = "" if isinstance(error, AssertionError) else str(error).partition("\n")[0]
+    return type(error).__qualname__, tuple(places), re.sub(r"0x[0-9a-f]+|\d+", "0", wording)
+
+
+class _OutOfTime(Exception):
+    """Ends the shrinking."""
+
 
 @dataclass
 class SeededTest:
-    """`failures` are the exceptions that a seed explains, and `command` gives what repeats one."""
+    """`failures` are the exceptions that a seed explains.
+
+    `command` gives what repeats a seed, with the labelled faults or else with all. `show_log` takes the
+    failing seed and its log, which is otherwise a part of the error's note.
+    """
 
     test: Callable[[SimulatedCluster], object]
     nodes: int
     failures: tuple[type[BaseException], ...]
-    command: Callable[[int], str]
+    command: Callable[[int, Sequence[str] | None], str]
     may_repeat: Callable[[BaseException], bool]
+    shrink_s: float = SHRINK_S
+    """The real time after which no further run with fewer faults begins."""
+    show_log: Callable[[int, str], None] | None = None
 
-    def run(self, seeds: Iterable[int]) -> None:
-        """Raise the error of the first seed that fails, with a note that tells how to repeat it."""
+    def run(self, seeds: Iterable[int], only: Sequence[str] | None = None) -> None:
+        """Raise the error of the first seed that fails, with a note that explains it.
+
+        With `only`, the labels of the faults to inject, each seed runs just once.
+        """
+        __tracebackhide__ = True
         for seed in seeds:
-            outcome = self._attempt(seed)
-            if outcome.error is not None:
-                lines = [f"comity: seed {seed} failed, after {len(outcome.faults)} faults:"]
-                lines += [f"{time_s:10.3f} s  {fault}" for time_s, fault in outcome.faults]
-                if self.may_repeat(outcome.error):
-                    lines.append(self._compare_with_repeat(seed, outcome))
-                outcome.error.add_note("\n".join([*lines, f"To repeat it: {self.command(seed)}"]))
-                raise outcome.error
+            outcome = self._attempt(seed, only)
+            if outcome.error is None:
+                continue
+            remarks: list[str] = []
+            if only is None and self.may_repeat(outcome.error):
+                first = outcome
+                outcome, remarks = self._investigate(seed, first)
+                only = None if outcome is first else outcome.labels
+            assert outcome.error is not None
+            outcome.error.add_note("\n".join(self._report(seed, outcome, remarks, only)))
+            raise outcome.error
 
-    def _attempt(self, seed: int) -> _Outcome:
+    def _attempt(self, seed: int, only: Sequence[str] | None, first: _Outcome | None = None) -> _Outcome:
+        __tracebackhide__ = True
         cluster, failure = SimulatedCluster(self.nodes, seed=seed), None
-        try:
-            self.test(cluster)
-        except self.failures as error:
-            failure = error
-        return _Outcome(failure, cluster.faults(), cluster._cluster.world.trace_hash())  # noqa: SLF001
+        world, links = cluster._cluster.world, cluster._loop.links
+        links.selection.only = only
+        if first is not None:
+            world.max_events = MAX_EVENTS_FACTOR * first.event_count
+        output = Output(lambda: cluster.now_s, is_quiet=first is not None)
+        with output.collected():
+            try:
+                self.test(cluster)
+            except BaseException as error:
+                # Not even a skip in a later run may hide the failure.
+                if isinstance(error, KeyboardInterrupt) or not (first or isinstance(error, self.failures)):
+                    raise
+                failure = error
+        return _Outcome(
+            failure,
+            cluster.faults(),
+            links.selection.admitted,
+            world.trace_hash(),
+            world.event_count,
+            links.traffic.exchanges(),
+            output,
+        )
 
-    def _compare_with_repeat(self, seed: int, first: _Outcome) -> str:
-        with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-            second = self._attempt(seed)
-        if second.verdict != first.verdict:
-            return DIFFERENT.format(second.verdict)
-        if (second.trace, second.faults) != (first.trace, first.faults):
-            return DIFFERENT.format("it failed alike, but after other events")
-        return SAME
+    def _investigate(self, seed: int, first: _Outcome) -> tuple[_Outcome, list[str]]:
+        """Return the run to report, and what the further runs have shown."""
+        if difference := self._attempt(seed, None, first).difference_from(first):
+            return first, [DIFFERENT.format(difference)]
+        if not first.labels or not self.shrink_s:
+            return first, [SAME]
+        small, is_complete = self._shrink(seed, first)
+        if small is not first and (
+            difference := self._attempt(seed, small.labels, first).difference_from(small)
+        ):
+            return first, [f"With fewer faults: {DIFFERENT.format(difference)}"]
+        count, total = len(small.labels), len(first.labels)
+        if not count:
+            remark = f"It needs none of the seed's {total} injected faults, so they are left out."
+        elif not is_complete:
+            remark = f"Shrinking ran out of time, with {count} of the seed's {total} injected faults left."
+        elif count < total:
+            remark = f"It needs {count} of the seed's {total} injected faults, so the others are left out."
+        else:
+            remark = "It needs every injected fault."
+        return small, [remark, SAME]
+
+    def _shrink(self, seed: int, first: _Outcome) -> tuple[_Outcome, bool]:
+        """Return the run with the fewest faults that fails alike, and whether the search has ended."""
+        from comity.simulator.shrinking.shrinker import minimise  # Slow to import.
+
+        assert first.error is not None
+        smallest, signature = first, _signature(first.error)
+        deadline_s = time.monotonic() + self.shrink_s
+
+        def fails(labels: Sequence[str]) -> bool:
+            nonlocal smallest
+            if time.monotonic() > deadline_s:
+                raise _OutOfTime
+            outcome = self._attempt(seed, labels, first)
+            if outcome.error is not None and not self.may_repeat(outcome.error):
+                raise _OutOfTime
+            if outcome.error is None or _signature(outcome.error) != signature:
+                return False
+            smallest = outcome
+            return True
+
+        try:
+            minimise(first.labels, fails)
+        except _OutOfTime:
+            return smallest, False
+        return smallest, True
+
+    def _report(
+        self, seed: int, outcome: _Outcome, remarks: list[str], only: Sequence[str] | None
+    ) -> list[str]:
+        count = sum(fault != "heal" for _, fault in outcome.faults)
+        if count:
+            lines = [f"comity: seed {seed} failed, after {count} fault{'s' if count > 1 else ''}:"]
+            lines += [f"{time_s:10.3f} s  {fault}" for time_s, fault in outcome.faults]
+        else:
+            lines = [f"comity: seed {seed} failed, without a fault."]
+        lines += remarks
+        if commands := command_lines(outcome.exchanges):
+            lines += ["The last commands of each process, and earlier ones without a reply:", *commands]
+        log = log_lines(outcome.output)
+        if self.show_log is not None:
+            self.show_log(seed, "\n".join(log))
+        elif log:
+            lines += ["Its log:", *log]
+        return [*lines, f"To repeat it: {self.command(seed, only)}"]

@@ -100,7 +100,7 @@ class Monitor:
         lines: dict[bool, bytes] = {}
         for connection in list(self.monitors.values()):
             if (is_whole := reads_all_keys(connection.login.permissions)) not in lines:
-                shown = visible_command(connection.login.permissions, _redacted(words))
+                shown = visible_command(connection.login.permissions, redacted_command(words))
                 lines[is_whole] = (
                     prefix + b" ".join([quoted(word[:MONITOR_ARGUMENT_BYTES]) for word in shown]) + b"\r\n"
                 )
@@ -112,7 +112,9 @@ class Monitor:
         if took_ns >= self._slow_ns and self.slow_log.maxlen:
             for request in requests:
                 for words, more in _entries((request.as_sent or request.commands)[:count]):
-                    self._log(request.connection, _redacted(_as_client_sent(request, words)), more, took_ns)
+                    self._log(
+                        request.connection, redacted_command(_as_client_sent(request, words)), more, took_ns
+                    )
 
     def _log(self, connection: Connection, words: list[bytes], more: int, took_ns: int) -> None:
         shown = words[: MAX_ARGUMENTS - 1]
@@ -153,7 +155,7 @@ def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
     return words[:1] if words[0] == b"EXEC" else words
 
 
-def _redacted(words: list[bytes]) -> list[bytes]:
+def redacted_command(words: list[bytes]) -> list[bytes]:
     """Return a command with its arguments redacted if they may contain a password."""
     name = words[0].upper()
     hidden = name in SECRET_COMMANDS or (

@@ -262,7 +262,7 @@ def test_injected_faults_repeat_reach_every_kind_and_heal():
         assert len(acknowledged) >= before + 9
         return acknowledged, cluster.faults()
 
-    first, again = (each.run_async(main(each)) for each in (SimulatedCluster(seed=3) for _ in range(2)))
+    first, again = (each.run_async(main(each)) for each in (SimulatedCluster(seed=5) for _ in range(2)))
     assert first == again
     acknowledged, faults = first
     assert max(acknowledged) > len(acknowledged), "no command was executed without a reply"

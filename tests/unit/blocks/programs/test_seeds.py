@@ -17,9 +17,8 @@ OPTIONS = ("-p", "no:xdist", "-p", "no:hypothesispytest")
 
 
 def report_in(text):
-    return re.search(r"comity: seed.*?--comity-seed=\d+", re.sub(r"(?m)^E {1,7}", "", text), re.DOTALL)[
-        0
-    ].split()
+    """Return the report's faults and commands."""
+    return re.findall(r"(?m)^E +(\d+\.\d{3} s .*)", text)
 
 
 def test_guides_failure_repeats_by_its_command_in_a_new_process(pytester):
@@ -35,7 +34,7 @@ def test_guides_failure_repeats_by_its_command_in_a_new_process(pytester):
         text=True,
         check=False,
     )
-    assert report_in(again.stdout) == report_in(result.stdout.str())
+    assert report_in(again.stdout) == report_in(result.stdout.str()) != []
 
 
 def test_fixture_counts_seeds_and_reports_a_run_that_differs(pytester):

@@ -1,0 +1,116 @@
+"""The lines of a failure's report: faults, commands without their passwords, and the log."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import hiredis
+
+from comity.blocks.programs.output import Output
+from comity.blocks.programs.traffic import NO_REPLY, Exchange
+from comity.node.clients.command_info import without_once
+from comity.node.clients.monitor import redacted_command
+from comity.security.redaction import redact_url
+from comity.units import SECOND_NS
+
+MAX_EXCHANGES = 60
+MAX_WORD_LENGTH = 40
+MAX_TEXT_LENGTH = 90
+SLOW_REPLY_S = 0.1
+"""A reply that takes longer is shown with its time."""
+HIDDEN = "(redacted)"
+_URL = re.compile(r"[A-Za-z][\w+.-]{0,30}://\S+")
+_INSPECTED_LENGTH = 4096
+
+
+def timeline(rows: Sequence[tuple[float, str, str]]) -> list[str]:
+    """Return a line for each virtual time, process and text."""
+    width = max((len(process) for _, process, _ in rows), default=0)
+    return [f"{time_s:10.3f} s  {process:{width}}  {text}" for time_s, process, text in rows]
+
+
+def log_lines(output: Output) -> list[str]:
+    """Return what a run has logged and printed."""
+    left_out = output.line_count - len(output.lines)
+    return [
+        *([f"({left_out} earlier lines are left out)"] if left_out else []),
+        *timeline(list(output.lines)),
+    ]
+
+
+def command_lines(exchanges: Sequence[Exchange]) -> list[str]:
+    """Return a line for each command, with its server and its reply."""
+    shown = [each for each in exchanges if not _is_greeting(each)][-MAX_EXCHANGES:]
+    return timeline([(each.time_ns / SECOND_NS, each.process, _describe(each)) for each in shown])
+
+
+def _is_greeting(exchange: Exchange) -> bool:
+    is_hello = isinstance(exchange.request, list) and exchange.request[0].upper() == b"HELLO"
+    return is_hello and isinstance(exchange.reply, dict | list)
+
+
+def _describe(exchange: Exchange) -> str:
+    request, reply = exchange.request, exchange.reply
+    if request is None:
+        return f"from {exchange.server}: {_shorten(_value(reply))}"
+    if isinstance(request, str):
+        asked, answer = (
+            _printable(redact_url(request) if "://" in request else _without_secrets(request)),
+            reply,
+        )
+    else:
+        request = without_once(request)
+        words = redacted_command(request)
+        asked = " ".join(map(_word, words[:MAX_TEXT_LENGTH]))
+        answer = _secret_reply(reply) if words != request or words[0].upper() == b"CONFIG" else _value(reply)
+    text = f"to {exchange.server}: {_shorten(asked)}"
+    if reply is NO_REPLY:
+        return f"{text} -> no reply" if exchange.expects_reply else text
+    is_slow = exchange.reply_ns - exchange.time_ns > SLOW_REPLY_S * SECOND_NS
+    when = f" (at {exchange.reply_ns / SECOND_NS:.3f} s)" if is_slow else ""
+    return f"{text} -> {_shorten(_printable(answer))}{when}"
+
+
+def _without_secrets(request: str) -> str:
+    """Hide the secrets in an HTTP request's query. An `@` in its path is no login."""
+    method, _, target = request.partition(" ")
+    return f"{method} {redact_url(f'http://host{target}').removeprefix('http://host')}"
+
+
+def _secret_reply(reply: Any) -> str:
+    if isinstance(reply, hiredis.ReplyError):
+        return f"(error) {str(reply).partition(' ')[0]}"
+    return "OK" if reply == b"OK" else HIDDEN
+
+
+def _value(reply: Any, depth: int = 0) -> str:
+    if isinstance(reply, bytes):
+        return _word(reply)
+    if isinstance(reply, hiredis.ReplyError):
+        return f"(error) {_hide_urls(str(reply))}"
+    if isinstance(reply, dict):
+        reply = [each for pair in reply.items() for each in pair]
+    if isinstance(reply, list | set):
+        items = ["..."] if depth > 3 else [_value(each, depth + 1) for each in list(reply)[:30]]
+        return f"[{', '.join(items)}]"
+    return "(nil)" if reply is None else str(reply)
+
+
+def _word(word: bytes) -> str:
+    text = _hide_urls(word[:_INSPECTED_LENGTH].decode(errors="backslashreplace"))
+    text = _printable(_shorten(text, MAX_WORD_LENGTH))
+    return f'"{text}"' if (not text or " " in text) and text != HIDDEN else text
+
+
+def _hide_urls(text: str) -> str:
+    return _URL.sub(lambda found: redact_url(found[0]), text)
+
+
+def _printable(text: str) -> str:
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
+def _shorten(text: str, length: int = MAX_TEXT_LENGTH) -> str:
+    return text if len(text) <= length else f"{text[: length - 3]}..."
