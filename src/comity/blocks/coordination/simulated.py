@@ -17,7 +17,7 @@ import hiredis
 
 from comity.blocks._cluster_history import CommandHistory
 from comity.blocks.programs.lives import Life, current_life
-from comity.blocks.programs.network import NODE_PORTS
+from comity.blocks.programs.ports import NODE_PORTS
 from comity.client.runtimes import PATIENCE_S, Flag, Runtime
 from comity.formats.calls import (
     Argument,

@@ -27,10 +27,11 @@ INTERVAL_S = socket.IPPROTO_TCP, socket.TCP_KEEPINTVL
 PROBES = socket.IPPROTO_TCP, socket.TCP_KEEPCNT
 USER_TIMEOUT_MS = socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", -2)
 _DEFAULTS = {IDLE_S: 7200, INTERVAL_S: 75, PROBES: 9, USER_TIMEOUT_MS: RETRANSMISSION_MS}
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
-def _error(code: int) -> OSError:
+def os_error(code: int) -> OSError:
+    """Return the exception for an `errno`."""
     return OSError(code, os.strerror(code))
 
 
@@ -47,7 +48,7 @@ class Endpoint:
         """The simulator calls it when the endpoint may have become readable or writable."""
         self.options: dict[tuple[int, int], int | bytes] = {}
         self._unread = bytearray()
-        self._has_sent_eof = self._has_received_eof = self._is_closed = False
+        self._has_sent_eof = self._has_received_eof = self.is_closed = False
         self._has_failed = False
         """Whether a reset or a timeout has ended the connection."""
         self._errno = 0
@@ -84,17 +85,17 @@ class Endpoint:
                 self._incoming.release(data)
             return data
         if not self.is_readable:
-            raise _error(errno.EAGAIN)
+            raise os_error(errno.EAGAIN)
         if self._errno and not self._has_received_eof:
-            raise _error(self.take_error())
+            raise os_error(self.take_error())
         return b""
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
         """Send as much as the buffers hold, and return how many bytes that is."""
         if self._has_failed or self._has_sent_eof:
-            raise _error(self.take_error() or errno.EPIPE)
+            raise os_error(self.take_error() or errno.EPIPE)
         if not self.is_writable:
-            raise _error(errno.EAGAIN)
+            raise os_error(errno.EAGAIN)
         with memoryview(data) as view:
             part = (
                 bytes(view.cast("B")[: KERNEL_BYTES - self._outgoing.untaken_bytes]) if view.nbytes else b""
@@ -106,19 +107,19 @@ class Endpoint:
     def shutdown(self) -> None:
         """End the outgoing stream."""
         if self._has_failed:
-            raise _error(errno.ENOTCONN)
+            raise os_error(errno.ENOTCONN)
         if not self._has_sent_eof:
             self._has_sent_eof = True
             self._outgoing.send(Signal.EOF)
 
     def close(self) -> None:
         """Close it. What it has sent still arrives. Unread bytes reset the connection."""
-        if self._is_closed:
+        if self.is_closed:
             return
-        self._is_closed, self.on_change = True, _ignore
+        self.is_closed, self.on_change = True, _ignore
         if self._has_failed:
             pass
-        elif self._unread or self.options.get(LINGER) == _RESET_ON_CLOSE:
+        elif self._unread or self.options.get(LINGER) == RESET_ON_CLOSE:
             self._has_failed = True
             self._outgoing.send(Signal.RESET)
         else:
@@ -154,7 +155,7 @@ class Endpoint:
             item = arrived.popleft()
             if item is Signal.RESET:
                 self._fail_by_reset()
-            elif self.has_forgotten or (self._is_closed and item is not Signal.EOF):
+            elif self.has_forgotten or (self.is_closed and item is not Signal.EOF):
                 self._outgoing.refuse()
             elif item is Signal.EOF:
                 self._has_received_eof = True
@@ -191,7 +192,7 @@ class Endpoint:
             return None
         if (since_ns := self._outgoing.stalled_since_ns) is not None:
             return since_ns + self._number(USER_TIMEOUT_MS) * MILLISECOND_NS
-        if self._is_closed or not self._number(KEEP_ALIVE):
+        if self.is_closed or not self._number(KEEP_ALIVE):
             return None
         silence_s = self._number(IDLE_S) + self._unanswered_probes * self._number(INTERVAL_S)
         return self._heard_ns + silence_s * SECOND_NS

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 from comity.blocks.programs.lives import Life
-from comity.blocks.programs.pipes import Pipe
-from comity.blocks.programs.transports import Address, Transport
+from comity.blocks.programs.sockets import Socket
+from comity.blocks.programs.transports import Transport
 
 _ALWAYS_WAITS_FOR_CLIENTS = sys.version_info >= (3, 12, 1)
 """Before, `wait_closed` returns at once if the server is closed."""
@@ -20,24 +18,11 @@ _CANCELLING_CLOSES_CLIENTS = "close_clients" in asyncio.Server.serve_forever.__c
 """Whether this Python's `serve_forever` does so, which differs between patch releases."""
 
 
-@dataclass(frozen=True)
-class _Socket:
-    """The part of a socket through which a program learns its port."""
-
-    address: Address
-    family = socket.AF_INET
-
-    def getsockname(self) -> Address:
-        return self.address
-
-
 class Server(asyncio.AbstractServer):
-    """What `asyncio.start_server` returns. It is in `bound` until it closes."""
+    """What `asyncio.start_server` returns. It closes the bound socket that it is given."""
 
-    def __init__(
-        self, life: Life, address: Address, new_protocol: Callable[[], Any], bound: dict[Address, Server]
-    ) -> None:
-        self._life, self._address, self._new_protocol, self._bound = life, address, new_protocol, bound
+    def __init__(self, life: Life, sock: Socket, new_protocol: Callable[[], Any]) -> None:
+        self._life, self._listener, self._new_protocol = life, sock.descriptor, new_protocol
         self._context = life.new_context()
         self._is_serving = False
         self._closed = asyncio.Event()
@@ -45,15 +30,15 @@ class Server(asyncio.AbstractServer):
         """Set once it is closed and has no clients."""
         self._is_serving_forever = False
         self._clients: dict[Transport, None] = {}
-        self.sockets: tuple[_Socket, ...] = (_Socket(address),)
-        bound[address], life.resources[self] = self, self.close
+        self.sockets: tuple[Socket, ...] = (sock,)
+        life.resources[self] = self.close
 
-    def accept(self, incoming: Pipe, outgoing: Pipe, peer: Address) -> None:
-        """Accept a connection at once, as the operating system does even for a paused process."""
-        context = self._context.copy()
-        transport = Transport(context, incoming, outgoing, self._address, peer)
-        self._clients[transport], transport.on_lost = None, self._forget
-        self._life.loop.call_soon(transport.start, self._new_protocol, context=context)
+    def _accept(self) -> None:
+        while self._listener.backlog:
+            context, accepted = self._context.copy(), self._listener.accept()
+            transport = Transport(context, *accepted.hand_over(), Socket.of(accepted, 0.0))
+            self._clients[transport], transport.on_lost = None, self._forget
+            self._life.loop.call_soon(transport.start, self._new_protocol, context=context)
 
     def _forget(self, client: Transport) -> None:
         del self._clients[client]
@@ -63,9 +48,10 @@ class Server(asyncio.AbstractServer):
     def close(self) -> None:
         if not self._closed.is_set():
             self._closed.set()
+            self._listener.watchers.pop(self, None)
+            self.sockets[0].close()
             self._is_serving, self.sockets = False, ()
             self._life.resources.pop(self, None)
-            del self._bound[self._address]
             if not self._clients:
                 self._deserted.set()
 
@@ -89,6 +75,9 @@ class Server(asyncio.AbstractServer):
         if self._closed.is_set():
             raise RuntimeError("the server is closed")
         self._is_serving = True
+        self._listener.listen()
+        self._listener.watchers[self] = self._accept
+        self._accept()
 
     async def serve_forever(self) -> None:
         if self._is_serving_forever:

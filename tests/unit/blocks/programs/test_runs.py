@@ -137,7 +137,7 @@ ESCAPES = {
     "to_thread": lambda: asyncio.to_thread(int),
     "subprocess.Popen": lambda: subprocess.run([sys.executable, "-c", ""], check=True),
     "subprocess_exec": lambda: asyncio.create_subprocess_exec(sys.executable, "-c", ""),
-    "socket.socket": lambda: socket.socket().close(),
+    "UDP": lambda: socket.socket(type=socket.SOCK_DGRAM).sendto(b"x", ("main", 53)),
     "TLS": lambda: asyncio.open_connection("node1", 2, ssl=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)),
 }
 
