@@ -46,6 +46,10 @@ class LoopState(asyncio.AbstractEventLoop):
         self.remains: list[object] = []
         """What killed processes have left. Destroying it would run their `finally` blocks."""
 
+    def add_timer(self, time_ns: int, callback: Callback) -> None:
+        """Make a callback ready at a time of the simulator."""
+        raise NotImplementedError
+
     def fail(self, error: BaseException) -> None:
         """End the run with an error, unless there is an earlier one."""
         if self.failure is None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
-from comity.blocks.programs.interpreter import skip_finalizer
+from comity.blocks.programs.hooks import skip_finalizer
 
 EVENTS_PER_COLLECTION = 50_000
 RUNS_PER_FULL_COLLECTION = 8

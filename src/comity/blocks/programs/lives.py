@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from comity.blocks.programs.asyncio_hooks import withdraw
 from comity.blocks.programs.callbacks import Callback, LoopState
+from comity.blocks.programs.hooks import withdraw
 
 LIFE: ContextVar[Life] = ContextVar("comity_life")
 """Tasks and callbacks inherit their context, and so belong to the process that has created them."""
@@ -43,6 +43,10 @@ class Life:
         self.paused_until_ns = 0
         self.held: list[Callback] = []
         """The callbacks that have come due during a pause."""
+        self.behind_call: list[Callback] | None = None
+        """While one of its coroutines is in a blocking call, the callbacks that have come due."""
+        self.endings: dict[object, Callable[[], None]] = {}
+        """What `end` calls, such as the kill of each thread."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.resources: dict[object, Callable[[], None]] = {}
@@ -72,7 +76,7 @@ class Life:
             self.loop.ready.extendleft(reversed(self.held))
             self.held.clear()
 
-    async def wind_down(self) -> None:
+    async def wind_down(self, join_threads: Callable[[], Awaitable[None]] | None = None) -> None:
         """Cancel the other tasks and wait for them, as `asyncio.run` does, and then close what is open."""
         while others := [task for task in self.tasks if task is not asyncio.current_task()]:
             for task in others:
@@ -80,6 +84,8 @@ class Life:
                     task.cancel()
             await asyncio.wait(others)
         await asyncio.gather(*(each.aclose() for each in list(self.generators)), return_exceptions=True)
+        if join_threads is not None:
+            await join_threads()
         self._close_resources()
         await asyncio.sleep(0)  # The protocols learn of it.
 
@@ -94,6 +100,8 @@ class Life:
         for task in self.tasks:
             withdraw(task, self)
         self.tasks = {}
+        while self.endings:
+            self.endings.pop(next(iter(self.endings)))()
         self._close_resources()
 
     def _close_resources(self) -> None:

@@ -131,10 +131,6 @@ def test_polling_lets_time_pass():
 
 
 ESCAPES = {
-    "time.sleep": lambda: time.sleep(1),
-    "Thread.start": lambda: threading.Thread(target=int).start(),
-    "Condition.wait": lambda: threading.Event().wait(1),
-    "to_thread": lambda: asyncio.to_thread(int),
     "subprocess.Popen": lambda: subprocess.run([sys.executable, "-c", ""], check=True),
     "subprocess_exec": lambda: asyncio.create_subprocess_exec(sys.executable, "-c", ""),
     "UDP": lambda: socket.socket(type=socket.SOCK_DGRAM).sendto(b"x", ("main", 53)),

@@ -1,0 +1,322 @@
+"""Everything here that relies on internals of CPython, its standard library or anyio.
+
+Assigning to `time.time` would miss every reference that exists already: `from time import time`, a default
+argument, a dataclass's `default_factory`. It would also stay behind in modules that are imported meanwhile.
+So the function object itself is pointed at the substitute, and later pointed back.
+"""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import ctypes
+import gc
+import importlib
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import cache
+from types import BuiltinFunctionType, CodeType, FrameType, MethodDescriptorType
+from typing import Any, NoReturn
+
+from comity.system.forks import never_destroy
+
+Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
+"""Takes the real function, and returns its substitute."""
+
+IMPORT_FUNCTION = (importlib.import_module("importlib._bootstrap"), "_find_and_load")
+"""The owner and the name of the function that loads a module."""
+_TAKES_ARGUMENTS_AND_KEYWORDS = 3
+_POINTER = ctypes.c_void_p
+
+
+class _Definition(ctypes.Structure):
+    """CPython's `PyMethodDef`."""
+
+    _fields_ = (("name", ctypes.c_char_p), ("code", _POINTER), ("flags", ctypes.c_int), ("doc", _POINTER))
+
+
+class _Function(ctypes.Structure):
+    """CPython's `PyCFunctionObject`, after the header that all objects have."""
+
+    _fields_ = tuple((name, _POINTER) for name in ("definition", "self", "module", "weakrefs", "vectorcall"))
+
+
+_new_function = ctypes.PYFUNCTYPE(ctypes.py_object, _POINTER, _POINTER, _POINTER)(
+    ("PyCFunction_NewEx", ctypes.pythonapi)
+)
+
+
+@cache
+def _calling_its_self(name: str) -> _Definition:
+    code = ctypes.cast(ctypes.pythonapi.PyObject_Call, _POINTER)
+    return _Definition(name.encode(), code, _TAKES_ARGUMENTS_AND_KEYWORDS, None)
+
+
+@contextmanager
+def redirected(function: BuiltinFunctionType, wrap: Wrap) -> Iterator[None]:
+    """Make a built-in function of a module call its substitute, through whatever name it is reached."""
+    place = _Function * 1
+    fields = place.from_address(id(function) + object.__basicsize__)
+    has_known_size = type(function).__basicsize__ == object.__basicsize__ + ctypes.sizeof(_Function)
+    if not has_known_size or fields[0].self != id(function.__self__):
+        raise RuntimeError(f"this Python does not let a simulation replace {function.__name__}")
+    real = _Function.from_buffer_copy(fields)
+    substitute = wrap(_new_function(real.definition, real.self, real.module))
+    definition = ctypes.addressof(_calling_its_self(function.__name__))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(substitute))
+    try:
+        # One assignment, so that no other thread sees half of the change.
+        fields[0] = _Function(definition, id(substitute), real.module, fields[0].weakrefs, None)
+        yield
+    finally:
+        fields[0] = _Function(real.definition, real.self, real.module, fields[0].weakrefs, real.vectorcall)
+        ctypes.pythonapi.Py_DecRef(ctypes.py_object(substitute))
+
+
+def skip_finalizer(generator: object) -> None:
+    """Let a suspended coroutine or generator be freed without running its `finally` blocks.
+
+    The lowest bit of the collector's header says that an object's finalizer has run.
+    """
+    word_bytes = ctypes.sizeof(_POINTER)
+    if sys.getsizeof(generator) - generator.__sizeof__() == 2 * word_bytes:
+        word = ctypes.c_size_t.from_address(id(generator) - word_bytes)
+        word.value |= 1
+    if not gc.is_finalized(generator):
+        never_destroy(generator)
+
+
+@contextmanager
+def class_method_replaced(owner: type, name: str, wrap: Wrap) -> Iterator[None]:
+    """Replace a class method or a method of C, also of a class that refuses assignments."""
+    (attributes,) = gc.get_referents(vars(owner))
+    real = attributes[name]
+
+    def assign(value: object) -> None:
+        attributes[name] = value
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
+
+    substitute = classmethod(wrap(lambda cls, *args, **kwargs: real.__get__(None, cls)(*args, **kwargs)))
+    try:
+        assign(wrap(real) if isinstance(real, MethodDescriptorType) else substitute)
+        yield
+    finally:
+        assign(real)
+
+
+# -- asyncio
+
+
+class NumberedFuture(asyncio.Future[Any]):
+    """Hashes as its number. asyncio keeps futures in sets, whose order would otherwise follow addresses."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, number: int, creator: object) -> None:
+        self._number, self.creator = number, creator
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class NumberedTask(asyncio.Task[Any]):
+    """Hashes as its number; see `NumberedFuture`."""
+
+    def __init__(self, work: Coroutine[Any, Any, Any], number: int, **options: Any) -> None:
+        self._number = number
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+@contextmanager
+def running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Make `loop` the result of `asyncio.get_running_loop` in this thread."""
+    asyncio._set_running_loop(loop)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(None)
+
+
+def unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
+    """Retrieve the error with which a task has ended, unless it was retrieved already."""
+    return task.exception() if getattr(task, "_log_traceback", False) else None
+
+
+def withdraw(task: asyncio.Task[Any], owner: object) -> None:
+    """Take a task that will never run again out of the queue or lock that it waits for.
+
+    Otherwise it would swallow a wake-up that is meant for a living task. What others have created stays.
+    """
+    awaited = getattr(task, "_fut_waiter", None)
+    if isinstance(awaited, NumberedFuture) and awaited.creator is owner:
+        awaited.cancel()
+    # asyncio advises keeping tasks in a global set until they are done. That would keep the cluster for ever.
+    for callback, _ in task._callbacks or ():
+        if isinstance(kept := getattr(callback, "__self__", None), set):
+            kept.discard(task)
+    asyncio._unregister_task(task)
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
+
+
+# -- threads
+
+
+def frame_of(thread: threading.Thread) -> FrameType | None:
+    """Return the innermost frame of a thread."""
+    return sys._current_frames().get(thread.ident or 0)
+
+
+@contextmanager
+def as_daemon(thread: threading.Thread) -> Iterator[None]:
+    """Let a thread start as a daemon, so that Python's exit never waits for it, but keep its `daemon`."""
+    was_daemon, thread.daemon = thread.daemon, True
+    try:
+        yield
+    finally:
+        thread._daemonic = was_daemon  # type: ignore[attr-defined]
+
+
+def is_owned(lock: Any) -> bool:
+    """Return whether this thread holds a reentrant lock."""
+    return bool(lock._is_owned())
+
+
+def release_for(lock: Any, thread: threading.Thread) -> None:
+    """Release a lock that `thread` took last, however often. Raises `RuntimeError` if it is free."""
+    if not hasattr(lock, "_release_save"):
+        lock.release()
+    elif lock._is_owned() or thread is not threading.current_thread():
+        lock._release_save()
+
+
+def enlist(condition: Any, waiter: threading.Lock) -> tuple[Callable[[], None], Callable[[], None]]:
+    """Release a condition, whose `notify` will release `waiter`. Return how to withdraw and to resume."""
+    if not condition._is_owned():
+        raise RuntimeError("cannot wait on un-acquired lock")
+    condition._waiters.append(waiter)
+    state = condition._release_save()
+
+    def withdraw_waiter() -> None:
+        if waiter in condition._waiters:
+            condition._waiters.remove(waiter)
+
+    def resume() -> None:
+        with condition:  # This waits in virtual time, and the next line would not.
+            pass
+        condition._acquire_restore(state)
+
+    return withdraw_waiter, resume
+
+
+_POOL_STATE = ("_work_queue", "_idle_semaphore", "_threads", "_shutdown_lock")
+
+
+def without_threads(pool: ThreadPoolExecutor) -> ThreadPoolExecutor:
+    """Return an executor with the same settings, and no threads or jobs."""
+    twin, new = copy.copy(pool), ThreadPoolExecutor(1, "unused")
+    vars(twin).update({name: vars(new)[name] for name in _POOL_STATE})
+    return twin
+
+
+@cache
+def anyio_classes() -> tuple[Any, Any]:
+    """Return the classes of anyio's global pool and of its variables. Either is None if it does not exist."""
+    try:
+        backend = importlib.import_module("anyio._backends._asyncio")
+    except ImportError:
+        return None, None
+    variable = importlib.import_module("anyio.lowlevel").RunVar
+    return getattr(backend, "WorkerThreadPool", None), variable if "_current_vars" in vars(variable) else None
+
+
+@contextmanager
+def anyio_variables(kind: Any, life: Callable[[], Any], own: Callable[[object, Any], Any]) -> Iterator[None]:
+    """Keep anyio's variables of the simulated loop apart for each process, in `own(key, dict)`."""
+    real, loop = vars(kind)["_current_vars"], life().loop
+
+    def variables(variable: object) -> Any:
+        return own(kind, dict) if asyncio._get_running_loop() is loop else real.fget(variable)
+
+    kind._current_vars = property(variables)
+    try:
+        yield
+    finally:
+        kind._current_vars = real
+
+
+# -- ending a stack of calls without its handlers
+
+
+class _Tripwire:
+    """A trace function that raises at each line of some frames, and in whatever they call.
+
+    It is called through `PyObject_IsTrue`, because one of `sys.settrace` is removed as soon as it raises.
+    """
+
+    def __init__(self, innermost: FrameType | None, last: CodeType) -> None:
+        self.frames: set[FrameType | None] = set()
+        while innermost is not None and innermost.f_code is not last:
+            self.frames.add(innermost)
+            innermost = innermost.f_back
+        self._last, self._trace, self._hook = innermost, sys.gettrace(), sys.unraisablehook
+
+    def arm(self) -> None:
+        sys.unraisablehook = id  # It also raises in the finalizers of what the frames drop.
+        ctypes.pythonapi.PyEval_SetTrace(ctypes.pythonapi.PyObject_IsTrue, ctypes.py_object(self))
+
+    def __bool__(self) -> bool:
+        frame = sys._getframe(1)
+        if frame is self._last:
+            sys.unraisablehook = self._hook
+            sys.settrace(self._trace)
+        elif frame in self.frames or frame.f_back in self.frames:
+            raise asyncio.CancelledError
+        return False
+
+
+def unwind(last: CodeType, kept: list[object]) -> NoReturn:
+    """Raise `CancelledError` up to the nearest call of `last`, past each `except`, `finally` and `__exit__`.
+
+    The frames go into `kept`, because destroying their variables would run finalizers.
+    """
+    tripwire = _Tripwire(sys._getframe(1), last)
+    kept += tripwire.frames
+    tripwire.arm()
+    raise asyncio.CancelledError
+
+
+def unwind_later(thread: threading.Thread, last: CodeType) -> None:
+    """Make another thread `unwind` as soon as it runs Python again. Python's exit will not wait for it."""
+
+    class Abandoned(BaseException):
+        def __init__(self) -> None:  # The other thread calls this, before it looks for a handler.
+            kept: list[object] = []
+            never_destroy(kept)
+            unwind(last, kept)
+
+    importlib.import_module("concurrent.futures.thread")._threads_queues.pop(thread, None)
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(Abandoned))
+
+
+def show_loop(loop: asyncio.AbstractEventLoop | None) -> None:
+    """Set the result of `asyncio.get_running_loop` in this thread."""
+    asyncio._set_running_loop(loop)
+
+
+@contextmanager
+def task_set_aside(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Let other tasks run in the middle of a step of the current one."""
+    if (task := asyncio.current_task(loop)) is not None:
+        asyncio._leave_task(loop, task)
+    try:
+        yield
+    finally:
+        if task is not None:
+            asyncio._enter_task(loop, task)

@@ -1,0 +1,90 @@
+"""Runs the function of a process, which may be asynchronous or not, and waits for its other threads."""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import inspect
+import itertools
+import threading
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from comity.blocks.programs import hooks
+from comity.blocks.programs.loop import Loop
+
+
+def _returns_only_none(work: Callable[[], Any]) -> bool:
+    while isinstance(work, partial):
+        work = work.func
+    if not (inspect.isfunction(work) or inspect.ismethod(work)) or inspect.isgeneratorfunction(work):
+        return False
+    for before, step in itertools.pairwise(dis.get_instructions(work)):
+        gives_none = (before.opname, before.argval) == ("LOAD_CONST", None) and not step.is_jump_target
+        if step.opname == "RETURN_VALUE" and not gives_none:
+            return False
+    return True
+
+
+async def call(loop: Loop, work: Callable[[], Any]) -> Any:
+    """Return the result of a function, or of the awaitable that it returns.
+
+    Only a call shows which of the two a plain function does. So it runs on a thread, and if it returns
+    anything, it sees the running loop until it first blocks, as `lambda: asyncio.gather(...)` must.
+    """
+    if inspect.iscoroutinefunction(work):
+        return await work()
+    context, shown = copy_context(), None if _returns_only_none(work) else loop
+
+    def main() -> Any:
+        hooks.show_loop(shown)
+        result = context.run(work)
+        hooks.show_loop(None)
+        return result
+
+    result = await _on_thread(loop, main, "MainThread")
+    if not inspect.isawaitable(result):
+        return result
+    for variable, value in context.items():
+        variable.set(value)
+    return await result
+
+
+async def _on_thread(loop: Loop, work: Callable[[], Any], name: str) -> Any:
+    ended: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
+
+    def main() -> None:
+        outcome: tuple[Any, BaseException | None]
+        try:
+            outcome = work(), None
+        except BaseException as error:
+            if ended.done():
+                raise
+            outcome = None, error
+        if not ended.done():
+            ended.set_result(outcome)
+
+    threading.Thread(target=main, name=name, daemon=False).start()
+    result, error = await ended
+    if error is not None:
+        raise error
+    return result
+
+
+async def join_threads(loop: Loop) -> None:
+    """Wait for the calling process's threads that are no daemons, as Python does at its exit."""
+    life, strands = loop.life, loop.threads.strands
+
+    def others() -> list[threading.Thread]:
+        own = threading.current_thread()
+        return [it for it, strand in strands.items() if strand.life is life and not (it.daemon or it is own)]
+
+    def join() -> None:
+        while waited := others():
+            waited[0].join()
+
+    loop.pools.shut_down(life)
+    if others():
+        await _on_thread(loop, join, "exit")

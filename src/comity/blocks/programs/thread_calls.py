@@ -1,0 +1,61 @@
+"""Replaces the calls that start a thread, wait for one, or sleep."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.substitutes import Substitutes
+from comity.blocks.programs.thread_locks import Locks
+
+_NUMBER = "_comity_number"
+_SHORTEST_SLEEP_S = 1e-6
+
+
+def replace_threads(substitutes: Substitutes, loop: Loop) -> None:
+    """Make `threading`, `queue` and `time.sleep` work in virtual time."""
+    threads, locks = loop.threads, Locks(loop)
+
+    def start(real: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
+        if thread.ident is not None:
+            real(thread)  # It raises the usual error.
+        strand = threads.start(thread, loop.life, real)
+        strand.last_steps.append(partial(locks.free, strand))
+
+    def join(real: Callable[..., None], thread: threading.Thread, timeout: float | None = None) -> None:
+        if thread in threads.strands and thread is not threading.current_thread():
+            threads.wait(lambda: thread not in threads.strands, timeout)
+        else:
+            with substitutes.suspended():
+                real(thread, timeout)
+
+    def sleep(real: Callable[[float], None], seconds: float) -> None:
+        if not seconds >= 0:
+            real(seconds)  # It raises the usual error.
+        threads.wait(None, max(seconds, _SHORTEST_SLEEP_S))
+
+    locks.install(substitutes)
+    substitutes.replace(threading.Thread, "start", start)
+    substitutes.replace(threading.Thread, "join", join)
+    substitutes.replace(time, "sleep", sleep)
+    _hash_by_number(substitutes, threading.Thread)
+    _hash_by_number(substitutes, Future)
+
+
+def _hash_by_number(substitutes: Substitutes, kind: Any) -> None:
+    """Give sets of new objects, such as the results of `concurrent.futures.wait`, one order in each run."""
+    numbers = itertools.count(1)
+
+    def create(real: Callable[..., None], made: object, /, *args: Any, **kwargs: Any) -> None:
+        vars(made).setdefault(_NUMBER, next(numbers))
+        real(made, *args, **kwargs)
+
+    substitutes.replace(kind, "__init__", create)
+    kind.__hash__ = lambda made: vars(made).get(_NUMBER) or object.__hash__(made)
+    substitutes.callback(delattr, kind, "__hash__")

@@ -1,0 +1,128 @@
+"""Makes locks, conditions and queues block in virtual time. They stay the real objects, also older ones."""
+
+from __future__ import annotations
+
+import queue
+import sys
+import threading
+import traceback
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from comity.blocks.programs import hooks
+from comity.blocks.programs.lives import Life
+from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.strands import Strand, closed_gate
+from comity.blocks.programs.substitutes import Substitutes
+
+_LOCK, _REENTRANT_LOCK = type(threading.Lock()), type(threading.RLock())
+
+
+def _is_standard_library_calling() -> bool:
+    """Return whether the lock that is being acquired is one of `logging`, `queue` or the like."""
+    for frame, _ in traceback.walk_stack(None):
+        module = frame.f_globals.get("__name__", "")
+        is_passing_on = module == "contextlib" or (module, frame.f_code.co_name) == ("threading", "__enter__")
+        if not (is_passing_on or module.startswith(__package__)):
+            return module.partition(".")[0] in sys.stdlib_module_names
+    return False
+
+
+def _is_free(acquire: Callable[..., bool], lock: Any) -> bool:
+    if isinstance(lock, _LOCK):
+        return not lock.locked()
+    # The loop's thread asks on behalf of others, and could enter a lock that it holds.
+    if hooks.is_owned(lock) or not acquire(lock, False):
+        return False
+    lock.release()
+    return True
+
+
+class Locks:
+    """Knows who took each lock last. A release goes unnoticed, because programs store that method."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop, self._threads = loop, loop.threads
+        self._takers: WeakKeyDictionary[Any, Strand | Life] = WeakKeyDictionary()
+        self._entered: dict[threading.Semaphore, Counter[Strand]] = {}
+
+    def install(self, substitutes: Substitutes) -> None:
+        """Replace the methods that block."""
+        for kind in (_LOCK, _REENTRANT_LOCK):
+            substitutes.replace(kind, "acquire", self._acquire)
+            substitutes.replace(kind, "__enter__", self._acquire)
+        substitutes.replace(threading.Condition, "wait", self._wait)
+        substitutes.replace(threading.Semaphore, "__enter__", self._enter_semaphore)
+        substitutes.replace(threading.Semaphore, "__exit__", self._leave_semaphore)
+        substitutes.replace(queue.SimpleQueue, "get", self._get)
+
+    def free(self, strand: Strand) -> None:
+        """Release what a killed thread holds. A real process would have taken its own copy with it."""
+        for lock in [lock for lock, taker in self._takers.items() if taker is strand]:
+            with suppress(RuntimeError):  # It was released already.
+                hooks.release_for(lock, strand.thread)
+        for semaphore, holders in list(self._entered.items()):
+            if count := holders.pop(strand, 0):
+                with suppress(ValueError):
+                    semaphore.release(count)
+
+    def _acquire(
+        self, real: Callable[..., bool], lock: Any, blocking: bool = True, timeout: float = -1
+    ) -> bool:
+        if timeout != -1 and (timeout < 0 or not blocking):
+            return real(lock, blocking, timeout)  # It raises the usual error.
+        if not real(lock, False):
+            if blocking and (taker := self._takers.get(lock)) is not None:
+                self._warn("a lock", taker.life if isinstance(taker, Strand) else taker)
+            timeout_s = (None if timeout == -1 else timeout) if blocking else 0
+            if not self._threads.wait(partial(_is_free, real, lock), timeout_s):
+                return False
+            real(lock)
+        self._takers[lock] = self._threads.current or self._loop.life
+        return True
+
+    def _warn(self, what: str, holder: Life) -> None:
+        if holder is not self._loop.life and not _is_standard_library_calling():
+            self._threads.warn_of_sharing(what, holder)
+
+    def _wait(self, _: object, condition: threading.Condition, timeout: float | None = None) -> bool:
+        waiter, strand = closed_gate(), self._threads.current
+        withdraw, resume = hooks.enlist(condition, waiter)
+        if strand is not None:
+            strand.last_steps.append(withdraw)  # Otherwise it would swallow a notification.
+        try:
+            return self._threads.wait(lambda: not waiter.locked(), timeout)
+        finally:
+            if strand is not None:
+                strand.last_steps.remove(withdraw)
+            withdraw()
+            resume()
+
+    def _enter_semaphore(self, real: Callable[..., bool], semaphore: threading.Semaphore) -> bool:
+        if (strand := self._threads.current) is None:
+            return real(semaphore)
+        if not semaphore.acquire(blocking=False):
+            for holder in list(self._entered.get(semaphore, ())):
+                self._warn("a semaphore", holder.life)
+            real(semaphore)
+        self._entered.setdefault(semaphore, Counter())[strand] += 1
+        return True
+
+    def _leave_semaphore(
+        self, real: Callable[..., None], semaphore: threading.Semaphore, *error: Any
+    ) -> None:
+        if (strand := self._threads.current) is not None and semaphore in self._entered:
+            self._entered[semaphore] -= Counter([strand])
+            if not self._entered[semaphore]:
+                del self._entered[semaphore]
+        real(semaphore, *error)
+
+    def _get(self, real: Callable[..., Any], items: Any, block: bool = True, timeout: Any = None) -> Any:
+        if block and timeout is not None and timeout < 0:
+            return real(items, block, timeout)  # It raises the usual error.
+        self._threads.wait(lambda: not items.empty(), timeout if block else 0)
+        return real(items, False)
