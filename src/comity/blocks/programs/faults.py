@@ -91,7 +91,8 @@ class Injection:
         if kind in _NODE_FAULTS:
             self._strike_node(strike, kind, nodes)
         elif kind == "power-loss":
-            self._cut_power(strike, strike.random.choice([*nodes, *running]))
+            targets: list[int | SimulatedProcess] = [*nodes, *running]
+            self._cut_power(strike, strike.random.choice(targets))
         elif kind in _PROCESS_FAULTS:
             self._strike_process(strike, kind, strike.random.choice(running if kind == "kill" else processes))
         else:
