@@ -10,6 +10,13 @@ from typing import Any
 from comity.simulator.runtime.event_loop import EventLoop
 
 
+def is_verdict(error: BaseException) -> bool:
+    """Return whether it is or contains a failed assertion, or the like of `pytest.fail`."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(is_verdict, error.exceptions))
+    return isinstance(error, AssertionError) or not isinstance(error, Exception | asyncio.CancelledError)
+
+
 class Callback:
     """What `call_soon` and `call_at` return, with the public methods of `asyncio.TimerHandle`."""
 

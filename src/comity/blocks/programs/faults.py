@@ -24,11 +24,12 @@ _NODE_FAULTS = {
 """The name of each in the simulator, and its description."""
 _PROCESS_FAULTS = ("pause", "cut-off", "kill")
 DEFAULT_KINDS = (*_NODE_FAULTS, "lost-reply", *_PROCESS_FAULTS)
-KINDS = (*DEFAULT_KINDS, "power-loss")
-"""A power loss is no default, because the connections that it leaves half open outlast the call."""
+KINDS = (*DEFAULT_KINDS, "power-loss", "terminate")
+"""The last two are no defaults: half-open connections outlast the call, and a handler may end the work."""
 MEAN_GAPS_S = (0.5, 1.0, 2.0)
 """Each call draws one of these as its mean time between faults."""
 SHORT_MS = (50, 300, 1500, 4000)
+GRACE_MS = (1500, 4000)
 LONG_MS = (200, 200, 1500, 1500, 4000, 4000, 12_000, 12_000, 35_000)
 """Pauses and cuts of processes. The longer ones outlast usual leases and timeouts."""
 
@@ -47,6 +48,7 @@ class Injection:
     async def inject(self, duration_ns: int, kinds: Sequence[str]) -> None:
         """Inject faults, and then heal the nodes and their network."""
         self._end_ns = self._world.now_ns + duration_ns
+        self._run.tally.kinds.update(dict.fromkeys(kinds))
         mean_s = min(self._random.choice(MEAN_GAPS_S), duration_ns / SECOND_NS / 4)
         while (gap_s := self._random.uniform(0, 2 * mean_s)) < self._left_s():
             await asyncio.sleep(gap_s)
@@ -81,6 +83,7 @@ class Injection:
             **dict.fromkeys(_NODE_FAULTS, bool(nodes)),
             **dict.fromkeys(_PROCESS_FAULTS, bool(processes)),
             "kill": bool(running),
+            "terminate": bool(processes),
             "power-loss": bool(nodes or running),
             "partition": bool(nodes) and len(self._cluster.processes) > 1,
             "lost-reply": self._is_free(0),
@@ -88,12 +91,13 @@ class Injection:
         if not (possible := [kind for kind in kinds if has_target[kind]]):
             return
         kind = strike.random.choice(possible)
+        self._run.tally.could_strike |= kind != "lost-reply"  # That one also needs a reply.
         if kind in _NODE_FAULTS:
             self._strike_node(strike, kind, nodes)
         elif kind == "power-loss":
             targets: list[int | SimulatedProcess] = [*nodes, *running]
             self._cut_power(strike, strike.random.choice(targets))
-        elif kind in _PROCESS_FAULTS:
+        elif kind in (*_PROCESS_FAULTS, "terminate"):
             self._strike_process(strike, kind, strike.random.choice(running if kind == "kill" else processes))
         else:
             links = self._run.loop.links
@@ -130,11 +134,14 @@ class Injection:
         self._world.after(duration_ms * MILLISECOND_NS, loop.links.power_on, machine)
 
     def _strike_process(self, strike: Strike, kind: str, process: SimulatedProcess) -> None:
-        duration_ms = self._draw_ms(strike, process.name, SHORT_MS if kind == "kill" else LONG_MS)
+        choices_ms = {"kill": SHORT_MS, "terminate": GRACE_MS}.get(kind, LONG_MS)
+        duration_ms = self._draw_ms(strike, process.name, choices_ms)
         if not strike.admit():
             return
         if kind == "kill":
             process._kill_for(duration_ms * MILLISECOND_NS)
+        elif kind == "terminate":
+            process._terminate_for(duration_ms * MILLISECOND_NS)
         elif kind == "pause":
             process.pause(duration_ms / 1000)
         else:

@@ -20,9 +20,10 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
-from types import BuiltinFunctionType, CodeType, FrameType, MethodDescriptorType
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MethodDescriptorType
 from typing import Any, NoReturn
 
+from comity.blocks.programs.callbacks import is_verdict
 from comity.system.forks import never_destroy
 
 Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -78,6 +79,27 @@ def redirected(function: BuiltinFunctionType, wrap: Wrap) -> Iterator[None]:
         ctypes.pythonapi.Py_DecRef(ctypes.py_object(substitute))
 
 
+def _forward(*args: Any, **kwargs: Any) -> Any:
+    substitute: Any = "the substitute"
+    return substitute(*args, **kwargs)
+
+
+@contextmanager
+def code_replaced(function: FunctionType, wrap: Wrap) -> Iterator[None]:
+    """Do as `redirected` for a function of Python that has no closure."""
+    code = function.__code__
+    real = FunctionType(code, function.__globals__, function.__name__, function.__defaults__)
+    real.__kwdefaults__ = function.__kwdefaults__
+    constants = tuple(
+        wrap(real) if each == "the substitute" else each for each in _forward.__code__.co_consts
+    )
+    try:
+        function.__code__ = _forward.__code__.replace(co_consts=constants, co_name=code.co_name)
+        yield
+    finally:
+        function.__code__ = code
+
+
 def skip_finalizer(generator: object) -> None:
     """Let a suspended coroutine or generator be freed without running its `finally` blocks.
 
@@ -119,6 +141,13 @@ class NumberedFuture(asyncio.Future[Any]):
         self._number, self.creator = number, creator
         super().__init__(loop=loop)
 
+    def set_exception(self, exception: Any) -> None:
+        super().set_exception(exception)
+        self.get_loop().outcomes[self] = None  # type: ignore[attr-defined]
+
+    def cancel(self, msg: Any = None) -> bool:
+        return cancel_keeping_verdict(self, super().cancel, msg)
+
     def __hash__(self) -> int:
         return self._number
 
@@ -129,6 +158,9 @@ class NumberedTask(asyncio.Task[Any]):
     def __init__(self, work: Coroutine[Any, Any, Any], number: int, **options: Any) -> None:
         self._number = number
         super().__init__(work, **options)
+
+    def cancel(self, msg: Any = None) -> bool:
+        return cancel_keeping_verdict(self, super().cancel, msg)
 
     def __hash__(self) -> int:
         return self._number
@@ -144,9 +176,24 @@ def running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         asyncio._set_running_loop(None)
 
 
-def unretrieved_error(task: asyncio.Task[Any]) -> BaseException | None:
+def unretrieved_error(task: asyncio.Future[Any]) -> BaseException | None:
     """Retrieve the error with which a task has ended, unless it was retrieved already."""
     return task.exception() if getattr(task, "_log_traceback", False) else None
+
+
+def report_verdict(future: asyncio.Future[Any]) -> None:
+    """Fail the run if a future has ended with a failed assertion that was not retrieved."""
+    if getattr(future, "_log_traceback", False) and is_verdict(future._exception):  # type: ignore[arg-type]
+        context = {"message": "Exception in a cancelled task", "exception": future.exception()}
+        future.get_loop().default_exception_handler(context)
+
+
+def cancel_keeping_verdict(
+    future: asyncio.Future[Any], cancel: Callable[[Any], bool], msg: Any = None
+) -> bool:
+    """Cancel it. If it has failed already, asyncio would forget that."""
+    report_verdict(future)
+    return cancel(msg)
 
 
 def withdraw(task: asyncio.Task[Any], owner: object) -> None:

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 from comity.blocks.programs.callbacks import Callback, LoopState
 from comity.blocks.programs.hooks import withdraw
+from comity.blocks.programs.signals import Signals
 
 LIFE: ContextVar[Life] = ContextVar("comity_life")
 """Tasks and callbacks inherit their context, and so belong to the process that has created them."""
@@ -51,6 +52,9 @@ class Life:
         self.generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
         self.resources: dict[object, Callable[[], None]] = {}
         """What is open, and how to close it."""
+        self.signals = Signals(loop, self.new_context)
+        self.exception_handler: Any = None
+        self.task_factory: Any = None
 
     @property
     def is_paused(self) -> bool:
@@ -80,7 +84,7 @@ class Life:
         """Cancel the other tasks and wait for them, as `asyncio.run` does, and then close what is open."""
         while others := [task for task in self.tasks if task is not asyncio.current_task()]:
             for task in others:
-                if not task.done():  # Cancelling would silence its error.
+                if not task.done():  # Cancelling would keep its error from being logged.
                     task.cancel()
             await asyncio.wait(others)
         await asyncio.gather(*(each.aclose() for each in list(self.generators)), return_exceptions=True)
@@ -102,6 +106,7 @@ class Life:
         self.tasks = {}
         while self.endings:
             self.endings.pop(next(iter(self.endings)))()
+        self.signals.end()
         self._close_resources()
 
     def _close_resources(self) -> None:

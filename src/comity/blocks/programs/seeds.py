@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from comity.blocks.cluster import SimulatedCluster
+from comity.blocks.programs.misses import warning_of_misses
 from comity.blocks.programs.output import Output
 from comity.blocks.programs.report import command_lines, log_lines
 from comity.blocks.programs.traffic import Exchange
@@ -91,18 +92,19 @@ class SeededTest:
         With `only`, the labels of the faults to inject, each seed runs just once.
         """
         __tracebackhide__ = True
-        for seed in seeds:
-            outcome = self._attempt(seed, only)
-            if outcome.error is None:
-                continue
-            remarks: list[str] = []
-            if only is None and self.may_repeat(outcome.error):
-                first = outcome
-                outcome, remarks = self._investigate(seed, first)
-                only = None if outcome is first else outcome.labels
-            assert outcome.error is not None
-            outcome.error.add_note("\n".join(self._report(seed, outcome, remarks, only)))
-            raise outcome.error
+        with warning_of_misses():
+            for seed in seeds:
+                outcome = self._attempt(seed, only)
+                if outcome.error is None:
+                    continue
+                remarks: list[str] = []
+                if only is None and self.may_repeat(outcome.error):
+                    first = outcome
+                    outcome, remarks = self._investigate(seed, first)
+                    only = None if outcome is first else outcome.labels
+                assert outcome.error is not None
+                outcome.error.add_note("\n".join(self._report(seed, outcome, remarks, only)))
+                raise outcome.error
 
     def _attempt(self, seed: int, only: Sequence[str] | None, first: _Outcome | None = None) -> _Outcome:
         __tracebackhide__ = True

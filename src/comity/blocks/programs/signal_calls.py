@@ -1,0 +1,83 @@
+"""Directs the functions of `signal` to the calling process, so that none reaches the real one."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.signals import checked
+from comity.blocks.programs.substitutes import Substitutes
+
+_REFUSED = ("pause", "sigwait", "sigwaitinfo", "sigtimedwait", "pthread_kill")
+_STOPPING = {signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
+
+
+class _Calls:
+    """Each method takes the real function, and then the arguments of its namesake."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+
+    def signal(self, _: object, signalnum: int, handler: Any) -> Any:
+        return self._loop.life.signals.set_handler(signalnum, handler)
+
+    def getsignal(self, _: object, signalnum: int) -> Any:
+        return self._loop.life.signals.handler(signalnum)
+
+    def sigpending(self, _: object) -> set[int]:
+        return self._loop.life.signals.pending
+
+    def pthread_sigmask(self, _: object, how: int, mask: Iterable[int]) -> set[int]:
+        return self._loop.life.signals.mask(how, set(map(checked, mask)))
+
+    def raise_signal(self, _: object, signalnum: int) -> None:
+        signals = self._loop.life.signals
+        if signalnum in _STOPPING and signals.handler(signalnum) is signal.SIG_DFL:
+            self._loop.refuse("a signal that suspends its process", "use the process's `pause`")
+        signals.send(signalnum)
+        signals.handle()
+
+    def kill(self, real: Callable[[int, int], None], pid: int, number: int) -> None:
+        if number and pid == os.getpid():
+            self.raise_signal(real, number)
+        else:
+            real(pid, number)
+
+    def alarm(self, _: object, seconds: int) -> int:
+        if not isinstance(seconds, int):
+            raise TypeError(f"{type(seconds).__name__!r} object cannot be interpreted as an integer")
+        left_s, _ = self._loop.life.signals.set_timer(max(seconds, 0))
+        return max(round(left_s), 1) if left_s else 0
+
+    def setitimer(self, _: object, which: int, seconds: float, interval: float = 0.0) -> tuple[float, float]:
+        if which == signal.ITIMER_REAL:
+            return self._loop.life.signals.set_timer(seconds, interval)
+        if seconds:
+            self._loop.refuse("a timer of CPU time", "computing takes no time, so use ITIMER_REAL")
+        return 0.0, 0.0
+
+    def getitimer(self, _: object, which: int) -> tuple[float, float]:
+        return self._loop.life.signals.timer() if which == signal.ITIMER_REAL else (0.0, 0.0)
+
+    def set_wakeup_fd(self, _: object, fd: int, **__: object) -> int:
+        if fd != -1:
+            self._loop.refuse("signal.set_wakeup_fd", "use `loop.add_signal_handler`")
+        return -1
+
+
+def replace_signals(substitutes: Substitutes, loop: Loop) -> None:
+    """Give each process its own handlers and alarm. Real signals, such as Ctrl-C, work as before the run."""
+    calls = _Calls(loop)
+
+    def refuse(name: str, /, *_: object) -> None:
+        loop.refuse(f"signal.{name}", "install a handler, and wait for an event that it sets")
+
+    for name in vars(_Calls):
+        if not name.startswith("_"):
+            substitutes.replace(os if name == "kill" else signal, name, getattr(calls, name))
+    for name in _REFUSED:
+        substitutes.replace(signal, name, partial(refuse, name))

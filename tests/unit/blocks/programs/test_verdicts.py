@@ -1,0 +1,160 @@
+"""A failed assertion fails the run, and each process has its own tasks and handlers."""
+
+import asyncio
+import gc
+from asyncio import all_tasks
+from concurrent.futures import Future
+
+import pytest
+
+from comity.blocks import SimulatedCluster
+
+
+def run(main):
+    cluster = SimulatedCluster(1, seed=1)
+    return cluster.run_async(main(cluster))
+
+
+def violate():
+    raise AssertionError("two holders")
+
+
+async def check():
+    await asyncio.sleep(1)
+    violate()
+
+
+def plain_task(loop, work, **options):
+    return asyncio.Task(work, loop=loop, **options)
+
+
+@pytest.mark.parametrize("factory", [None, plain_task])
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_assertion_in_a_task_that_is_cancelled_later_fails_the_run(factory, is_gathered):
+    async def main(_):
+        asyncio.get_running_loop().set_task_factory(factory)
+        checker = asyncio.create_task(check())
+        await asyncio.sleep(2)
+        checker.cancel()
+        if is_gathered:
+            await asyncio.gather(checker, return_exceptions=True)
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+def test_assertion_during_a_cancellation_fails_the_run():
+    async def check_at_last():
+        try:
+            await asyncio.sleep(9)
+        finally:
+            violate()
+
+    async def main(_):
+        checker = asyncio.create_task(check_at_last())
+        await asyncio.sleep(1)
+        checker.cancel()
+        await asyncio.gather(checker, return_exceptions=True)
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+def test_assertion_that_the_test_expects_passes():
+    async def main(_):
+        checker, future = asyncio.create_task(check()), Future()
+        with pytest.raises(AssertionError):
+            await checker
+        checker.cancel()
+        future.set_exception(AssertionError())
+        with pytest.raises(AssertionError):
+            await asyncio.wrap_future(future)
+        return "passed"
+
+    assert run(main) == "passed"
+
+
+@pytest.mark.parametrize("create", [Future, lambda: asyncio.get_running_loop().create_future()])
+def test_assertion_in_a_future_that_nobody_reads_fails_the_run(create):
+    kept = []
+
+    async def main(_):
+        kept.append(create())
+        kept[0].set_exception(AssertionError("two holders"))
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_exception_handler_hides_no_assertion(is_own):
+    async def ignore_errors():
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        await asyncio.sleep(9)
+
+    async def main(cluster):
+        kept = asyncio.create_task(ignore_errors()) if is_own else cluster.start(ignore_errors)
+        asyncio.get_running_loop().call_later(1, violate)
+        await kept
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+def test_exception_handler_gets_the_errors_of_its_own_process_only():
+    seen, tasks = [], []
+
+    async def fail(name):
+        raise KeyError(name)
+
+    async def service(name):
+        loop = asyncio.get_running_loop()
+        assert loop.get_exception_handler() is None
+        loop.set_exception_handler(lambda _, context: seen.append((name, *context["exception"].args)))
+        loop.call_later(1, {}.pop, name)
+        tasks.append(asyncio.create_task(fail(name)))
+        await asyncio.sleep(9)
+
+    async def main(cluster):
+        for name in "ab":
+            cluster.start(service, name)
+        await asyncio.sleep(2)
+        tasks.clear()  # Another process destroys them.
+        gc.collect()
+        await asyncio.sleep(1)
+
+    run(main)
+    assert sorted(seen) == [("a", "a")] * 2 + [("b", "b")] * 2
+
+
+def test_process_that_cancels_all_tasks_cancels_only_its_own():
+    async def service():
+        own = asyncio.create_task(asyncio.sleep(9))
+        assert all_tasks() == asyncio.all_tasks() == {own, asyncio.current_task()}
+        for task in all_tasks():
+            task.cancel()
+        await own
+
+    async def main(cluster):
+        other = cluster.start(asyncio.sleep, 2, "slept")
+        await cluster.start(service)
+        return await other
+
+    assert run(main) == "slept"
+
+
+def test_task_factory_serves_its_own_process_and_run_only():
+    async def service():
+        asyncio.get_running_loop().set_task_factory(plain_task)
+        task = asyncio.create_task(asyncio.sleep(1))
+        assert type(task) is asyncio.Task
+        await task
+
+    async def main():
+        await cluster.start(service)
+        assert asyncio.get_running_loop().get_task_factory() is None
+        await service()
+
+    cluster = SimulatedCluster(1)
+    for _ in range(2):
+        cluster.run_async(main())
