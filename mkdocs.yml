@@ -73,7 +73,7 @@ nav:
       - Tracing: library/tracing.md
       - Paxos: library/paxos.md
       - Simulated cluster: library/simulated-cluster.md
-      - Testing asyncio programs: library/testing-asyncio-programs.md
+      - Testing a service in simulation: library/testing-asyncio-programs.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes and Docker: operating/kubernetes.md

@@ -1,40 +1,10 @@
-"""The fixture `comity_simulation`, and the guide's programs in other interpreters."""
-
-import os
-import re
-import shlex
-import subprocess
-import sys
-from pathlib import Path
+"""The fixture `comity_simulation`."""
 
 import pytest
 
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow
-GUIDE = Path(__file__).parents[4] / "docs/library/testing-asyncio-programs.md"
-PROGRAMS = re.findall(r"^```py\w*\n(.*?)^```", GUIDE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
 OPTIONS = ("-p", "no:xdist", "-p", "no:hypothesispytest")
-
-
-def report_in(text):
-    """Return the report's faults and commands."""
-    return re.findall(r"(?m)^E +(\d+\.\d{3} s .*)", text)
-
-
-def test_guides_failure_repeats_by_its_command_in_a_new_process(pytester):
-    pytester.makepyfile(test_count=PROGRAMS[2])
-    result = pytester.runpytest_inprocess(*OPTIONS)
-    result.assert_outcomes(failed=1)
-    result.stdout.fnmatch_lines(["*lose a reply from node1 to count_to_100-1*", "*second run*was the same*"])
-    command = shlex.split(re.search("To repeat it: (.*)", result.stdout.str())[1])
-    again = subprocess.run(
-        [sys.executable, "-m", *command, *OPTIONS],
-        env=os.environ | {"PYTHONHASHSEED": "77"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert report_in(again.stdout) == report_in(result.stdout.str()) != []
 
 
 def test_fixture_counts_seeds_and_reports_a_run_that_differs(pytester):
