@@ -197,7 +197,7 @@ async def test_power_loss_strikes_processes_only_if_it_is_named(cluster):
 
 
 @simulated
-async def test_keep_alive_of_redis_py_ends_a_half_open_subscription(cluster):
+async def test_keep_alive_of_redis_py_ends_a_half_open_connection(cluster):
     options = {IDLE_S[1]: 10}
     client = redis.asyncio.Redis.from_url(
         cluster.url(), socket_timeout=None, socket_keepalive=True, socket_keepalive_options=options
@@ -207,3 +207,21 @@ async def test_keep_alive_of_redis_py_ends_a_half_open_subscription(cluster):
     with pytest.raises(redis.ConnectionError, match="reset"):
         await connection.read_response()
     assert 10 < cluster.now_s < 15
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_node_answers_a_client_that_has_half_closed(nodes):
+    async def ask(commands):
+        reader, writer = await asyncio.open_connection("node1", 6379)
+        writer.write(commands)
+        writer.write_eof()
+        return await reader.read()
+
+    async def main():
+        for count in range(1, 21):
+            assert await ask(b"PING\r\n") == b"+PONG\r\n"
+            assert await ask(b"INCR n\r\nPING\r\n") == b":%d\r\n+PONG\r\n" % count
+            assert await ask(b"") == b""
+            assert await ask(b"BLPOP jobs 0\r\n") in (b"", b"*-1\r\n")
+
+    SimulatedCluster(nodes, seed=1).run_async(main())
