@@ -56,15 +56,9 @@ def _describe(exchange: Exchange) -> str:
     if request is None:
         return f"from {exchange.server}: {_shorten(_value(reply))}"
     if isinstance(request, str):
-        asked, answer = (
-            _printable(redact_url(request) if "://" in request else _without_secrets(request)),
-            reply,
-        )
+        asked, answer = _printable(_without_secrets(request)), str(reply)
     else:
-        request = without_once(request)
-        words = redacted_command(request)
-        asked = " ".join(map(_word, words[:MAX_TEXT_LENGTH]))
-        answer = _secret_reply(reply) if words != request or words[0].upper() == b"CONFIG" else _value(reply)
+        asked, answer = _command_and_reply(without_once(request), reply)
     text = f"to {exchange.server}: {_shorten(asked)}"
     if reply is NO_REPLY:
         return f"{text} -> no reply" if exchange.expects_reply else text
@@ -74,15 +68,20 @@ def _describe(exchange: Exchange) -> str:
 
 
 def _without_secrets(request: str) -> str:
-    """Hide the secrets in an HTTP request's query. An `@` in its path is no login."""
-    method, _, target = request.partition(" ")
-    return f"{method} {redact_url(f'http://host{target}').removeprefix('http://host')}"
+    """Hide the secrets in an HTTP request's target. An `@` in its path is no login."""
+    start, mark, query = request.partition("?")
+    return _hide_urls(start) + mark + redact_url(f"http://host/?{query}").removeprefix("http://host/?")
 
 
-def _secret_reply(reply: Any) -> str:
-    if isinstance(reply, hiredis.ReplyError):
-        return f"(error) {str(reply).partition(' ')[0]}"
-    return "OK" if reply == b"OK" else HIDDEN
+def _command_and_reply(words: list[bytes], reply: Any) -> tuple[str, str]:
+    name = words[0].upper()
+    # Nodes do not know MIGRATE, and so not that it can carry a password.
+    shown = [words[0], HIDDEN.encode()] if name == b"MIGRATE" else redacted_command(words)
+    command = " ".join(map(_word, shown[:MAX_TEXT_LENGTH]))
+    if reply == b"OK" or (shown == words and name != b"CONFIG"):
+        return command, _value(reply)
+    is_error = isinstance(reply, hiredis.ReplyError)
+    return command, f"(error) {str(reply).partition(' ')[0]}" if is_error else HIDDEN
 
 
 def _value(reply: Any, depth: int = 0) -> str:

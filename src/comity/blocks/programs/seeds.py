@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -26,12 +27,18 @@ DIFFERENT = (
     "A second run of this seed was DIFFERENT: {}. The test depends on something that the seed does not "
     "decide, such as state from an earlier seed, the order of a set, or a file."
 )
+SPOILED = (
+    "Seed {} had passed, but FAILED when it ran again. The test depends on state that earlier runs leave "
+    "behind, such as a module's variable or a file."
+)
+UNFINISHED = "The test's time ran out before further runs could explain this failure."
 MAX_EVENTS_FACTOR = 4
 """A run with fewer faults is given up once it is this much longer than the failing one."""
 
 
 @dataclass
 class _Outcome:
+    seed: int
     error: BaseException | None
     faults: list[tuple[float, str]]
     labels: list[str]
@@ -66,7 +73,7 @@ def _signature(error: BaseException) -> object:
 
 
 class _OutOfTime(Exception):
-    """Ends the shrinking."""
+    """No further run may begin."""
 
 
 @dataclass
@@ -92,19 +99,29 @@ class SeededTest:
         With `only`, the labels of the faults to inject, each seed runs just once.
         """
         __tracebackhide__ = True
+        passed = None
         with warning_of_misses():
             for seed in seeds:
                 outcome = self._attempt(seed, only)
-                if outcome.error is None:
-                    continue
-                remarks: list[str] = []
-                if only is None and self.may_repeat(outcome.error):
-                    first = outcome
-                    outcome, remarks = self._investigate(seed, first)
-                    only = None if outcome is first else outcome.labels
-                assert outcome.error is not None
-                outcome.error.add_note("\n".join(self._report(seed, outcome, remarks, only)))
-                raise outcome.error
+                if outcome.error is not None:
+                    raise self._explained(outcome, passed, only)
+                passed = outcome
+
+    def _explained(
+        self, first: _Outcome, passed: _Outcome | None, only: Sequence[str] | None
+    ) -> BaseException:
+        """Return the error of the run to report, with its note."""
+        assert first.error is not None
+        outcome, remarks = first, list[str]()
+        if only is None and self.may_repeat(first.error):
+            try:
+                outcome, remarks = self._investigate(first, passed)
+            except _OutOfTime:
+                remarks = [UNFINISHED]
+            only = None if outcome is first else outcome.labels
+        assert outcome.error is not None
+        outcome.error.add_note("\n".join(self._report(outcome, remarks, only)))
+        return outcome.error
 
     def _attempt(self, seed: int, only: Sequence[str] | None, first: _Outcome | None = None) -> _Outcome:
         __tracebackhide__ = True
@@ -123,6 +140,7 @@ class SeededTest:
                     raise
                 failure = error
         return _Outcome(
+            seed,
             failure,
             cluster.faults(),
             links.selection.admitted,
@@ -132,20 +150,28 @@ class SeededTest:
             output,
         )
 
-    def _investigate(self, seed: int, first: _Outcome) -> tuple[_Outcome, list[str]]:
-        """Return the run to report, and what the further runs have shown."""
-        if difference := self._attempt(seed, None, first).difference_from(first):
+    def _rerun(self, earlier: _Outcome, only: Sequence[str] | None) -> _Outcome:
+        with warnings.catch_warnings(record=True):  # The first run has shown its own.
+            outcome = self._attempt(earlier.seed, only, earlier)
+        if outcome.error is not None and not self.may_repeat(outcome.error):
+            raise _OutOfTime
+        return outcome
+
+    def _investigate(self, first: _Outcome, passed: _Outcome | None) -> tuple[_Outcome, list[str]]:
+        """Return the run to report, and what further runs have shown. `passed` is an earlier seed's."""
+        if difference := self._rerun(first, None).difference_from(first):
             return first, [DIFFERENT.format(difference)]
-        if not first.labels or not self.shrink_s:
+        # What a failure leaves behind can make every later run fail, with or without faults.
+        if passed is not None and self._rerun(passed, None).error is not None:
+            return first, [SPOILED.format(passed.seed)]
+        if not first.labels or self.shrink_s <= 0:
             return first, [SAME]
-        small, is_complete = self._shrink(seed, first)
-        if small is not first and (
-            difference := self._attempt(seed, small.labels, first).difference_from(small)
-        ):
+        small, is_complete = self._shrink(first)
+        if small is not first and (difference := self._rerun(first, small.labels).difference_from(small)):
             return first, [f"With fewer faults: {DIFFERENT.format(difference)}"]
         count, total = len(small.labels), len(first.labels)
         if not count:
-            remark = f"It needs none of the seed's {total} injected faults, so they are left out."
+            remark = "It also fails without the seed's injected faults, so they are left out."
         elif not is_complete:
             remark = f"Shrinking ran out of time, with {count} of the seed's {total} injected faults left."
         elif count < total:
@@ -154,7 +180,7 @@ class SeededTest:
             remark = "It needs every injected fault."
         return small, [remark, SAME]
 
-    def _shrink(self, seed: int, first: _Outcome) -> tuple[_Outcome, bool]:
+    def _shrink(self, first: _Outcome) -> tuple[_Outcome, bool]:
         """Return the run with the fewest faults that fails alike, and whether the search has ended."""
         from comity.simulator.shrinking.shrinker import minimise  # Slow to import.
 
@@ -166,9 +192,7 @@ class SeededTest:
             nonlocal smallest
             if time.monotonic() > deadline_s:
                 raise _OutOfTime
-            outcome = self._attempt(seed, labels, first)
-            if outcome.error is not None and not self.may_repeat(outcome.error):
-                raise _OutOfTime
+            outcome = self._rerun(first, labels)
             if outcome.error is None or _signature(outcome.error) != signature:
                 return False
             smallest = outcome
@@ -180,9 +204,8 @@ class SeededTest:
             return smallest, False
         return smallest, True
 
-    def _report(
-        self, seed: int, outcome: _Outcome, remarks: list[str], only: Sequence[str] | None
-    ) -> list[str]:
+    def _report(self, outcome: _Outcome, remarks: list[str], only: Sequence[str] | None) -> list[str]:
+        seed = outcome.seed
         count = sum(fault != "heal" for _, fault in outcome.faults)
         if count:
             lines = [f"comity: seed {seed} failed, after {count} fault{'s' if count > 1 else ''}:"]

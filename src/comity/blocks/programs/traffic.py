@@ -88,7 +88,8 @@ class Tap:
         self._is_redis: bool | None = None
         self._is_paired = True
         self._waiting: deque[Exchange] = deque()
-        self._requests, self._replies = hiredis.Reader(), hiredis.Reader()
+        self._requests = hiredis.Reader(notEnoughData=NO_REPLY)
+        self._replies = hiredis.Reader(notEnoughData=NO_REPLY)
         self._head = b""
 
     def sent(self, process: str, data: bytes) -> None:
@@ -119,7 +120,7 @@ class Tap:
         parsed = []
         reader.feed(data)
         try:
-            while (item := reader.gets()) is not False:
+            while (item := reader.gets()) is not NO_REPLY:
                 parsed.append(item)
         except (hiredis.ProtocolError, TypeError, ValueError, MemoryError):
             self._is_redis = False

@@ -54,3 +54,31 @@ def test_failures_that_are_no_exceptions_name_their_seed(pytester):
     result = pytester.runpytest_inprocess(*OPTIONS)
     result.assert_outcomes(failed=3)
     result.stdout.fnmatch_lines([f"*To repeat it: *error{n}*--comity-seed=1" for n in range(3)])
+
+
+def test_pytest_shows_the_output_of_the_failing_seed_alone(pytester):
+    pytester.makepyfile(
+        """
+        import logging, pytest
+
+        @pytest.mark.comity_simulation(nodes=1)
+        async def test_it(comity_simulation):
+            seed = repr(comity_simulation).split(", ")[1]
+            print("printed in", seed)
+            logging.warning("logged in %s", seed)
+            if seed == "seed 3":
+                pytest.fail("wrong")
+        """
+    )
+    result = pytester.runpytest_inprocess(*OPTIONS)
+    result.assert_outcomes(failed=1)
+    result.stdout.fnmatch_lines(["*To repeat it: *--comity-seed=3", "*Captured log and output of seed 3*"])
+    assert re.findall(r"(?m)^(?: +[\d.]+ s  (\w+))?.* (\w+ in seed \d)", result.stdout.str()) == [
+        ("main", "printed in seed 3"),
+        ("main", "logged in seed 3"),
+    ]
+
+
+@pytest.mark.parametrize("options", [["--comity-faults=1"], ["--comity-seed=1", "--comity-faults=x"]])
+def test_faults_without_a_seed_or_with_wrong_labels_are_a_usage_error(pytester, options):
+    assert pytester.runpytest_inprocess(*OPTIONS, *options).ret == pytest.ExitCode.USAGE_ERROR
