@@ -28,10 +28,12 @@ def current_process() -> str:
 class Output:
     """The last lines of one run. If `is_quiet`, what it prints goes nowhere else."""
 
-    def __init__(self, now_s: Callable[[], float], *, is_quiet: bool) -> None:
-        self._now_s, self.is_quiet = now_s, is_quiet
+    def __init__(self, now_s: Callable[[], float], has_failed: Callable[[], bool], *, is_quiet: bool) -> None:
+        self._now_s, self._has_failed, self.is_quiet = now_s, has_failed, is_quiet
         self.lines: deque[tuple[float, str, str]] = deque(maxlen=KEPT_LINES)
         self.line_count = 0
+        self.late_line_count = 0
+        """Lines after the failure are only counted: cancelled servers log errors that look like causes."""
         self._unfinished: dict[str, str] = {}
 
     @contextmanager
@@ -56,8 +58,11 @@ class Output:
     def add(self, process: str, lines: Iterable[str]) -> None:
         """Add whole lines."""
         for line in lines:
-            self.lines.append((self._now_s(), process, line[:MAX_LINE_LENGTH]))
-            self.line_count += 1
+            if self._has_failed():
+                self.late_line_count += 1
+            else:
+                self.lines.append((self._now_s(), process, line[:MAX_LINE_LENGTH]))
+                self.line_count += 1
 
     def write(self, text: str) -> None:
         """Add printed text, whose last line a later call may continue."""

@@ -19,7 +19,7 @@ MAX_EXCHANGES = 60
 MAX_WORD_LENGTH = 40
 MAX_TEXT_LENGTH = 90
 SLOW_REPLY_S = 0.1
-"""A reply that takes longer is shown with its time."""
+"""A reply is shown with its time if it takes longer, or if a later command overlaps it."""
 HIDDEN = "(redacted)"
 _URL = re.compile(r"[A-Za-z][\w+.-]{0,30}://\S+")
 _INSPECTED_LENGTH = 4096
@@ -33,22 +33,24 @@ def timeline(rows: Sequence[tuple[float, str, str]]) -> list[str]:
 
 def log_lines(output: Output) -> list[str]:
     """Return what a run has logged and printed."""
-    left_out = output.line_count - len(output.lines)
-    return [
-        *([f"({left_out} earlier lines are left out)"] if left_out else []),
-        *timeline(list(output.lines)),
-    ]
+    lines = timeline(list(output.lines))
+    if left_out := output.line_count - len(lines):
+        lines.insert(0, f"({left_out} earlier lines are left out)")
+    if output.late_line_count:
+        lines.append(f"({output.late_line_count} lines from the cleanup after the failure are left out)")
+    return lines
 
 
 def command_lines(exchanges: Sequence[Exchange]) -> list[str]:
     """Return a line for each command, with its server and its reply."""
-    shown = [each for each in exchanges if not _is_greeting(each)][-MAX_EXCHANGES:]
-    return timeline([(each.time_ns / SECOND_NS, each.process, _describe(each)) for each in shown])
-
-
-def _is_greeting(exchange: Exchange) -> bool:
-    is_hello = isinstance(exchange.request, list) and exchange.request[0].upper() == b"HELLO"
-    return is_hello and isinstance(exchange.reply, dict | list)
+    shown = exchanges[-MAX_EXCHANGES:]
+    rows = []
+    for place, each in enumerate(shown, start=1):
+        is_overlapped = place < len(shown) and shown[place].time_ns < each.reply_ns
+        is_slow = each.reply_ns - each.time_ns > SLOW_REPLY_S * SECOND_NS
+        when = f"  (at {each.reply_ns / SECOND_NS:.3f} s)" if is_overlapped or is_slow else ""
+        rows.append((each.time_ns / SECOND_NS, each.process, _describe(each) + when))
+    return timeline(rows)
 
 
 def _describe(exchange: Exchange) -> str:
@@ -62,9 +64,7 @@ def _describe(exchange: Exchange) -> str:
     text = f"to {exchange.server}: {_shorten(asked)}"
     if reply is NO_REPLY:
         return f"{text} -> no reply" if exchange.expects_reply else text
-    is_slow = exchange.reply_ns - exchange.time_ns > SLOW_REPLY_S * SECOND_NS
-    when = f" (at {exchange.reply_ns / SECOND_NS:.3f} s)" if is_slow else ""
-    return f"{text} -> {_shorten(_printable(answer))}{when}"
+    return f"{text} -> {_shorten(_printable(answer))}"
 
 
 def _without_secrets(request: str) -> str:

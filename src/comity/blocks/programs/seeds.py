@@ -130,7 +130,7 @@ class SeededTest:
         links.selection.only = only
         if first is not None:
             world.max_events = MAX_EVENTS_FACTOR * first.event_count
-        output = Output(lambda: cluster.now_s, is_quiet=first is not None)
+        output = Output(lambda: cluster.now_s, lambda: links.traffic.is_frozen, is_quiet=first is not None)
         with output.collected():
             try:
                 self.test(cluster)

@@ -54,6 +54,8 @@ class Traffic:
         self._numbers = itertools.count()
         self._last: dict[str, deque[Exchange]] = defaultdict(deque)
         self._unanswered: dict[str, list[Exchange]] = defaultdict(list)
+        self._hellos: dict[str, Exchange] = {}
+        """The last of each process. It is of interest only if it has failed."""
 
     def begin(self, process: str, server: str, request: list[bytes] | str | None) -> Exchange:
         """Return a new exchange, which `keep` can add to the record."""
@@ -62,6 +64,9 @@ class Traffic:
     def keep(self, exchange: Exchange) -> None:
         """Add an exchange, in place of its process's oldest."""
         if self.is_frozen:
+            return
+        if isinstance(exchange.request, list) and exchange.request[0].upper() == b"HELLO":
+            self._hellos[exchange.process] = exchange
             return
         last = self._last[exchange.process]
         last.append(exchange)
@@ -72,7 +77,8 @@ class Traffic:
     def exchanges(self) -> list[Exchange]:
         """Return all that are kept, in the order in which they began."""
         earlier = filter(_is_unanswered, itertools.chain(*self._unanswered.values()))
-        return sorted(itertools.chain(earlier, *self._last.values()), key=lambda each: each.number)
+        hellos = [each for each in self._hellos.values() if not isinstance(each.reply, dict | list)]
+        return sorted(itertools.chain(earlier, hellos, *self._last.values()), key=lambda each: each.number)
 
 
 def _is_unanswered(exchange: Exchange) -> bool:

@@ -3,13 +3,15 @@
 import asyncio
 import logging
 import re
+import threading
+import time
 from contextlib import suppress
 
 import pytest
 import redis
 import redis.asyncio
 
-from comity import AsyncClient
+from comity import AsyncClient, Client
 from comity.blocks.programs.seeds import SeededTest
 from comity.blocks.programs.selection import parse_labels
 
@@ -30,7 +32,8 @@ def report_of(program, seeds=(1,), only=None, nodes=1, may_repeat=lambda _: True
 
 
 def timed(note):
-    """Return the lines that have a time, without it."""
+    """Return the lines that have a time, without any times."""
+    note = re.sub(r"\(at [\d.]+ s\)", "", note)
     return [" ".join(line.split()) for line in re.findall(r"(?m)^ +\d+\.\d{3} s  (.*)", note)]
 
 
@@ -196,6 +199,28 @@ def test_commands_of_a_pipeline_and_of_concurrent_tasks_get_their_own_replies():
     assert all(re.fullmatch(r"two to node1: INCRBY k(\d+) \1 -> \1", line) for line in lines[3:])
 
 
+@pytest.mark.parametrize("connect", [redis.from_url, Client.from_url])
+def test_threads_with_blocking_sockets_show_their_commands_and_log(connect):
+    def work(url):
+        store = connect(url)
+        store.set("a", 1)
+        thread = threading.Thread(target=lambda: logging.getLogger("shop").error("%s", store.incr("a")))
+        thread.start()
+        thread.join()
+        time.sleep(1)
+
+    async def program(cluster):
+        await cluster.start(work, cluster.url(), name="worker")
+        raise KeyError
+
+    _, note = report_of(program)
+    assert timed(note)[-3:] == [
+        "worker to node1: SET a 1 -> OK",
+        "worker to node1: INCRBY a 1 -> 2",
+        "worker ERROR shop: 2",
+    ]
+
+
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_published_messages_answer_no_command(protocol):
     async def listen(url):
@@ -258,7 +283,7 @@ def test_http_shows_first_lines_and_other_protocols_nothing():
     assert timed(report_of(program)[1]) == ["main to main: POST /buy/@ann?token=*** -> 409 Conflict"]
 
 
-def test_cleaning_up_after_a_failure_does_not_displace_its_commands():
+def test_cleaning_up_after_a_failure_adds_no_commands_or_lines():
     async def work(url):
         store = redis.asyncio.from_url(url)
         try:
@@ -266,14 +291,30 @@ def test_cleaning_up_after_a_failure_does_not_displace_its_commands():
             await asyncio.sleep(100)
         finally:
             for _ in range(10):
-                await store.ping()
+                print(await store.ping())
 
     async def program(cluster):
         cluster.start(work, cluster.url(), name="worker")
         await asyncio.sleep(1)
         raise KeyError
 
-    assert timed(report_of(program)[1]) == ["worker to node1: GET cause -> (nil)"]
+    _, note = report_of(program)
+    assert timed(note) == ["worker to node1: GET cause -> (nil)"]
+    assert "(10 lines from the cleanup" in note
+
+
+def test_reply_has_its_time_if_a_later_command_overlaps_it():
+    async def program(cluster):
+        store = redis.asyncio.from_url(cluster.url())
+        popping = asyncio.create_task(store.blpop("jobs", 0.05))
+        await asyncio.sleep(0.03)
+        await store.get("a")
+        await popping
+        raise KeyError
+
+    assert re.search(
+        r"BLPOP jobs 0.05 -> \(nil\)  \(at [\d.]+ s\)\n.* GET a -> \(nil\)\n", report_of(program)[1]
+    )
 
 
 # -- the log
