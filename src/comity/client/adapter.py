@@ -276,17 +276,13 @@ _PIPELINE_ATTRIBUTES = (
 
 
 @cache
-def check(*, only_asyncio: bool = False) -> None:
-    """Raise `IncompatibleRedisError` unless redis-py works as the client expects. Opens no socket.
-
-    With `only_asyncio` it draws no random bytes, so the first seeded run in a process equals the later ones.
-    """
+def check() -> None:
+    """Raise `IncompatibleRedisError` unless redis-py works as the client expects. Opens no socket."""
     try:
         if not OLDEST_SUPPORTED <= version() < FIRST_UNSUPPORTED:
             raise ValueError("this version is not supported")
         _check_asyncio()
-        if not only_asyncio:
-            _check_threads()
+        _check_threads()
     except Exception as error:
         wanted = "redis>={}.{},<{}".format(*OLDEST_SUPPORTED, FIRST_UNSUPPORTED[0])
         raise IncompatibleRedisError(

@@ -33,7 +33,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     """
 
     def __init__(self, host: str | None = None, port: int | None = None, **given: Any) -> None:
-        adapter.check(only_asyncio=True)
+        adapter.check()
         if host is not None:
             given["host"] = host
         if port is not None:

@@ -33,7 +33,7 @@ STORE_ERRORS = (redis.RedisError, CommandError)
 """What `Runtime.execute` raises: the first for a client, and the second for other stores."""
 PATIENCE_S = 2.0
 _TASKS: set[asyncio.Task[object]] = set()
-"""An event loop keeps only weak references to its tasks."""
+"""An event loop keeps only weak references to its tasks. A simulated one keeps them until they are killed."""
 
 
 class _Embedded(Protocol):
@@ -61,6 +61,12 @@ def is_transient(error: BaseException) -> bool:
     if (code := error_code(error)) is None:
         return isinstance(error, redis.ConnectionError | redis.TimeoutError)
     return code in TRANSIENT_ERRORS or code in (INDETERMINATE, "BUSY", "REPLACED")
+
+
+def at_exit(hook: Callable[[], object]) -> Callable[[], None]:
+    """Call `hook` when the program exits. Return what undoes this."""
+    atexit.register(hook)
+    return lambda: atexit.unregister(hook)
 
 
 class Flag(Protocol):
@@ -188,8 +194,10 @@ class _RealRuntime(Runtime):
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
         try:
             if self._is_async:
-                _TASKS.add(task := asyncio.create_task(work))
-                task.add_done_callback(_TASKS.discard)
+                task = asyncio.create_task(work)
+                if not getattr(task.get_loop(), "is_simulated", False):
+                    _TASKS.add(task)
+                    task.add_done_callback(_TASKS.discard)
             else:
                 threading.Thread(target=run_blocking, args=(work,), name="comity-lease", daemon=True).start()
         except RuntimeError:
@@ -203,8 +211,7 @@ class _RealRuntime(Runtime):
         if self._is_async:
             return super().on_close(stop)
         if self._is_client:
-            atexit.register(hook)
-            return lambda: atexit.unregister(hook)
+            return at_exit(hook)
         self._store.dependents.add(hook)
         return lambda: self._store.dependents.discard(hook)
 

@@ -3,6 +3,7 @@
 import ast
 import importlib
 import inspect
+import os
 import re
 import socket
 import tomllib
@@ -14,6 +15,7 @@ import redis.asyncio
 from redis.retry import Retry
 
 import comity
+from comity.blocks import SimulatedCluster
 from comity.client import IncompatibleRedisError, adapter
 from comity.client.errors import reply_code
 from comity.client.executor import _needs_another_node
@@ -227,10 +229,10 @@ def test_retry_leaves_a_stopping_node_but_not_a_busy_one():
 
 
 @pytest.mark.usefixtures("unchecked")
-def test_first_asyncio_client_draws_as_many_random_bytes_as_the_second(monkeypatch):
-    draws = []
-    monkeypatch.setattr("secrets.token_bytes", lambda count: draws.append(count) or bytes(count))
-    comity.AsyncClient()
-    first = len(draws)
-    comity.AsyncClient()
-    assert len(draws) == 2 * first
+@pytest.mark.parametrize("client", CLIENTS)
+def test_first_simulated_client_draws_as_many_random_bytes_as_a_later_one(client):
+    async def main():
+        client()
+        return os.urandom(8)
+
+    assert SimulatedCluster(1).run_async(main()) == SimulatedCluster(1).run_async(main())

@@ -1,6 +1,6 @@
 """Runs coroutines in the virtual time of a `SimulatedCluster`. They work whenever that time passes.
 
-During `run_async` they are ordinary tasks of the process that has started them.
+During `run_async` they are ordinary tasks or threads of the process that has started them.
 """
 
 from __future__ import annotations
@@ -8,15 +8,18 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory
 from comity.blocks.programs.lives import Life, current_life
+from comity.blocks.programs.network import NetworkLoop
 from comity.blocks.programs.ports import NODE_PORTS
 from comity.client.runtimes import PATIENCE_S, Flag, Runtime
 from comity.formats.calls import (
@@ -26,11 +29,15 @@ from comity.formats.calls import (
     encode_command,
     error_of,
 )
+from comity.pooling.blocking import run_blocking
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 T = TypeVar("T")
+
+_IS_BLOCKING = ContextVar("comity_is_blocking", default=False)
+"""Whether the running coroutine is the body of a synchronous method, on a thread of a program."""
 
 
 class _VirtualFlag:
@@ -50,9 +57,11 @@ class _VirtualFlag:
     async def wait(self, timeout_s: float | None) -> bool:
         if self._is_set:
             return True
-        if self._runtime.life is None:
+        if (life := self._runtime.life) is None:
             await _Wait(self, math.inf if timeout_s is None else max(timeout_s, 0))
             return self._is_set
+        if _IS_BLOCKING.get():
+            return life.loop.threads.wait(self.is_set, timeout_s)
         woken = asyncio.Event()
         self.waiters.append(woken.set)
         try:
@@ -169,7 +178,29 @@ async def _exchange(node: int, request: bytes, patience_s: float) -> Any:
         finally:
             if writer is not None:
                 writer.close()
-    if writer is None:
+    return _without_reply(node, was_sent=writer is not None)
+
+
+def _exchange_blocking(loop: NetworkLoop, node: int, request: bytes, patience_s: float) -> Any:
+    """`_exchange` for a thread."""
+    parser, was_sent, end_s = hiredis.Reader(replyError=error_of), False, loop.time() + patience_s
+    with suppress(OSError), loop.new_socket() as stream:
+        descriptor = stream.descriptor
+        descriptor.connect((f"node{node}", NODE_PORTS[0]), is_recorded=True)
+        loop.threads.wait(lambda: not descriptor.is_connecting, patience_s)
+        if was_sent := descriptor.connection is not None:
+            stream.settimeout(max(0.0, end_s - loop.time()))
+            stream.sendall(request)
+            while data := stream.recv(1 << 16):
+                parser.feed(data)
+                if (reply := parser.gets()) is not False:
+                    return reply
+                stream.settimeout(max(0.0, end_s - loop.time()))
+    return _without_reply(node, was_sent=was_sent)
+
+
+def _without_reply(node: int, *, was_sent: bool) -> CommandError:
+    if not was_sent:
         return CommandError(f"CLUSTERDOWN node {node} cannot be reached")
     return IndeterminateError(f"INDETERMINATE node {node} did not reply")
 
@@ -188,7 +219,7 @@ class SimulatedRuntime(Runtime):
 
     @property
     def life(self) -> Life | None:
-        """The process of `run_async` whose task is the caller, if any."""
+        """The process of `run_async` whose task or thread is the caller, if any."""
         life = None if self.steps_in_progress else current_life()
         if life is not None and life.loop.world is not self.world:
             raise RuntimeError("this client belongs to another cluster than the one in run_async")
@@ -226,12 +257,27 @@ class SimulatedRuntime(Runtime):
             if not task.cancelled() and (error := task.exception()) is not None:
                 life.loop.fail(error)
 
-        asyncio.create_task(work).add_done_callback(report)
+        def run_thread() -> None:
+            try:
+                self.run(work)
+            except Exception as error:  # noqa: BLE001
+                life.loop.fail(error)
+
+        if _IS_BLOCKING.get():
+            threading.Thread(target=run_thread, name="comity-lease", daemon=True).start()
+        else:
+            asyncio.create_task(work).add_done_callback(report)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        if self.life is not None:
-            work.close()
-            raise RuntimeError("during run_async, use the asyncio form, such as AsyncLock for Lock")
+        if (life := self.life) is not None:
+            if life.loop.threads.current is None:
+                work.close()
+                raise RuntimeError("in a coroutine, use the asyncio form, such as AsyncLock for Lock")
+            token = _IS_BLOCKING.set(True)
+            try:
+                return run_blocking(work)
+            finally:
+                _IS_BLOCKING.reset(token)
         task = _Task(self, work, is_awaited=True)
         while not task.is_done:
             self._advance()
@@ -253,14 +299,16 @@ class SimulatedRuntime(Runtime):
         return result
 
     async def execute(self, *command: Argument, patience_s: float = PATIENCE_S) -> Any:
-        encoded = encode_command(command)
-        request = None if self.life else _Request(self._cluster, self._node, encoded, self.flag())
+        encoded, life = encode_command(command), self.life
+        request = None if life else _Request(self._cluster, self._node, encoded, self.flag())
         if command[0] in ("EVAL", b"EVAL"):
             self._history.leave_out(command, "a lease")
-        if request is None:
-            reply = await _exchange(self._node, encoded, patience_s)
-        else:
+        if request is not None:
             reply = await self._reply_to(request, patience_s)
+        elif life is not None and _IS_BLOCKING.get():
+            reply = _exchange_blocking(cast("NetworkLoop", life.loop), self._node, encoded, patience_s)
+        else:
+            reply = await _exchange(self._node, encoded, patience_s)
         if isinstance(reply, CommandError):
             raise reply
         return reply

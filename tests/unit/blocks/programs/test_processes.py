@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import socket
+import time
 import weakref
 from contextlib import asynccontextmanager, contextmanager, suppress
 
@@ -10,8 +11,9 @@ import pytest
 import redis.asyncio
 
 import comity
-from comity.blocks import AsyncLock, NotHeldError, ReplicatedObject, SimulatedCluster
+from comity.blocks import AsyncLock, Election, Lock, NotHeldError, ReplicatedObject, SimulatedCluster
 from comity.checkers import UnsuitableHistory
+from comity.client.runtimes import STORE_ERRORS
 
 
 def simulated(main):
@@ -222,6 +224,56 @@ def test_simulated_client_shares_the_fault_of_its_process(fault):
 
     cluster.run_async(main())
     assert seen == ([] if fault == "kill" else ["change"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["pause", "cut_off", "kill"])
+@pytest.mark.parametrize("by_url", [False, True])
+def test_synchronous_lock_and_election_pass_on_after_a_fault_of_their_process(by_url, fault, monkeypatch):
+    cluster, elected = SimulatedCluster(1), []
+    monkeypatch.setattr("comity.client.runtimes.atexit", None)  # The real process must get no hook.
+
+    def hold():
+        store = comity.Client.from_url(cluster.url()) if by_url else cluster.client(1)
+        election = Election(store, "election", lease_s=1, on_elected=lambda _: elected.append(cluster.now_s))
+        with suppress(NotHeldError, *STORE_ERRORS), election, Lock(store, "lock", lease_s=1) as lock:
+            return lock.wait_until_lost(5), time.monotonic()
+
+    async def main():
+        first = cluster.start(hold)
+        await asyncio.sleep(0.1)
+        second = cluster.start(hold)
+        await asyncio.sleep(2)
+        struck_s = cluster.now_s
+        assert len(elected) == 1
+        first.kill() if fault == "kill" else getattr(first, fault)(3)
+        was_lost, ended_s = await second
+        assert not was_lost
+        assert struck_s < elected[1] < struck_s + 2
+        assert struck_s < ended_s - 5 < struck_s + 2
+
+    cluster.run_async(main())
+
+
+def test_threads_do_not_see_the_end_of_the_run_close_their_sockets(caplog):
+    cluster = SimulatedCluster(1)
+
+    def serve():
+        socket.create_server(("", 80)).accept()
+
+    async def linger():
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(1)
+
+    async def main():
+        cluster.start(serve)
+        cluster.start(linger)
+        await asyncio.sleep(1)
+
+    cluster.run_async(main())
+    assert caplog.messages == []
 
 
 @pytest.mark.slow

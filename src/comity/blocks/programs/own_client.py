@@ -1,0 +1,19 @@
+"""Keeps the real process out of comity's own client and locks, when they run in a simulated one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.substitutes import Substitutes
+from comity.client import adapter, runtimes
+
+
+def adapt_own_client(substitutes: Substitutes, loop: Loop) -> None:
+    """Call it before random numbers follow the seed."""
+    # The first client of an interpreter would do this check, and draw bytes that later runs do not.
+    with suppress(adapter.IncompatibleRedisError):
+        adapter.check()
+    substitutes.replace(runtimes.Runtime, "process_name", lambda *_: loop.life.machine.name)
+    # At the interpreter's exit, an election of a killed process would resign through real sockets.
+    substitutes.replace(runtimes, "at_exit", lambda *_: lambda: None)
