@@ -1,22 +1,27 @@
-"""Under seeded faults, `AsyncClient` doubles no write, and `AsyncLock` never has two fenced holders.
+"""Under seeded faults, the clients double no write, and the locks never have two fenced holders.
 
 The checks use only what the programs were told, and what the keys contain at the end.
 """
 
 import asyncio
+import inspect
 import itertools
 import random
+import threading
+import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 import redis
 
-from comity import AsyncClient
-from comity.blocks import AsyncLock, SimulatedCluster
+from comity import AsyncClient, Client
+from comity.blocks import AsyncLock, Lock, SimulatedCluster
 from comity.client import leases
 from comity.client.call import Call
 from comity.client.errors import NotDoneError, UnknownOutcomeError
+from comity.pooling.blocking import run_blocking
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +45,7 @@ class Ledger:
         name = str(len(self.outcomes))
         self.outcomes[name] = "no answer"  # This remains if the caller is killed.
         try:
-            outcome = "done" if await write(name) else "fenced off"
+            outcome = "done" if await result_of(write(name)) else "fenced off"
         except NotDoneError:
             outcome = "not done"
         except UnknownOutcomeError:
@@ -58,8 +63,16 @@ class Ledger:
         ]
 
 
+async def result_of(returned):
+    """Finish a call of either form. That of a synchronous one has already ended."""
+    return await returned if inspect.isawaitable(returned) else returned
+
+
 class Program:
-    """Two processes append to lists, and three take turns to extend a fenced value."""
+    """Two processes append to lists, and three take turns to extend a fenced value.
+
+    A subclass has the processes `appender` and `holder`, and `sleep`, `call_later`, `read` and `write`.
+    """
 
     def __init__(self, seed, reached):
         self.cluster, self.reached = SimulatedCluster(seed=seed), reached
@@ -67,52 +80,52 @@ class Program:
         self.locks, self.tokens, self.overlaps = [], [], []
         self.is_stopping = False
 
-    async def append(self, url):
-        async def write(name):
+    async def idle(self, most_s):
+        await result_of(self.sleep(random.uniform(0, most_s)))
+
+    async def append(self, client):
+        def write(name):
             if (form := random.choice(["commands", "transaction", "script"])) == "script":
-                script = "redis.call('RPUSH', KEYS[1], ARGV[1]) return 1"
-                return await client.eval(script, 1, "list", name)
+                return client.eval("redis.call('RPUSH', KEYS[1], ARGV[1]) return 1", 1, "list", name)
             if form == "commands":
-                return await client.rpush("list", name)
-            return await client.pipeline().rpush("list", name).incr("transactions").execute()
+                return client.rpush("list", name)
+            return client.pipeline().rpush("list", name).incr("transactions").execute()
 
-        async with AsyncClient.from_url(url) as client:
-            while not self.is_stopping:
-                await self.appends.attempt(write)
-                await asyncio.sleep(random.uniform(0, 0.3))
+        while not self.is_stopping:
+            await self.appends.attempt(write)
+            await self.idle(0.3)
 
-    async def hold(self, url):
-        async with AsyncClient.from_url(url) as client:
-            self.locks.append(lock := AsyncLock(client, "lock", lease_s=LEASE_S))
-            while not self.is_stopping:
-                if not await lock.acquire(timeout_s=1):
-                    continue
-                self.tokens.append(lock.token)
-                if lock.held:
-                    others = {each: each.token for each in self.locks if each.held and each is not lock}
-                    if others:
-                        asyncio.get_running_loop().call_later(EARLY_S, self.note_overlaps, others)
-                with suppress(redis.ConnectionError, redis.TimeoutError):
-                    await self.extend(client, lock.token)
-                self.reached["lost lock"] += not lock.held
-                with suppress(leases.NotHeldError, redis.ConnectionError, redis.TimeoutError):
-                    await lock.release()
-                await asyncio.sleep(random.uniform(0, 0.3))
+    async def hold(self, client, lock):
+        self.locks.append(lock)
+        while not self.is_stopping:
+            if not await result_of(lock.acquire(timeout_s=1)):
+                continue
+            self.tokens.append(lock.token)
+            if lock.held:
+                others = {each: each.token for each in self.locks if each.held and each is not lock}
+                if others:
+                    self.call_later(EARLY_S, self.note_overlaps, others)
+            with suppress(redis.ConnectionError, redis.TimeoutError):
+                await self.extend(client, lock.token)
+            self.reached["lost lock"] += not lock.held
+            with suppress(leases.NotHeldError, redis.ConnectionError, redis.TimeoutError):
+                await result_of(lock.release())
+            await self.idle(0.3)
 
     def note_overlaps(self, others):
         self.overlaps += [token for lock, token in others.items() if lock.held and lock.token == token]
 
     async def extend(self, client, token):
         """Read, wait and write back, which loses an update if another holder gets in between."""
-        value = (await leases.async_read(client, "fenced", token) or b"").decode()
-        await asyncio.sleep(random.uniform(0, LEASE_S))
+        value = (await result_of(self.read(client, "fenced", token)) or b"").decode()
+        await self.idle(LEASE_S)
         await self.fenced_writes.attempt(
-            lambda name: leases.async_write(client, "fenced", f"{value} {token}:{name}", token)
+            lambda name: self.write(client, "fenced", f"{value} {token}:{name}", token)
         )
 
     async def main(self):
         cluster = self.cluster
-        works = [self.append] * 2 + [self.hold] * 3
+        works = [self.appender] * 2 + [self.holder] * 3
         processes = [cluster.start(work, cluster.url(1 + at % 3)) for at, work in enumerate(works)]
         await cluster.inject_faults(2, kinds=["lost-reply"])  # Among all kinds, few writes lose their reply.
         await cluster.inject_faults(FAULTS_S)
@@ -137,6 +150,41 @@ class Program:
             "two holders": self.overlaps,
         }
         return {rule: found for rule, found in evidence.items() if found}
+
+
+class OnAsyncio(Program):
+    sleep, read, write = map(staticmethod, (asyncio.sleep, leases.async_read, leases.async_write))
+
+    def call_later(self, delay_s, *call):
+        asyncio.get_running_loop().call_later(delay_s, *call)
+
+    async def appender(self, url):
+        async with AsyncClient.from_url(url) as client:
+            await self.append(client)
+
+    async def holder(self, url):
+        async with AsyncClient.from_url(url) as client:
+            await self.hold(client, AsyncLock(client, "lock", lease_s=LEASE_S))
+
+
+class OnThreads(Program):
+    sleep, read, write = map(staticmethod, (time.sleep, leases.read, leases.write))
+
+    def call_later(self, delay_s, function, *args):
+        threading.Timer(delay_s, function, args).start()
+
+    def appender(self, url):
+        with Client.from_url(url) as client, ThreadPoolExecutor() as pool:
+            list(pool.map(run_blocking, [self.append(client), self.append(client)]))
+
+    def holder(self, url):
+        with Client.from_url(url) as client:
+            run_blocking(self.hold(client, Lock(client, "lock", lease_s=LEASE_S)))
+
+
+@pytest.fixture(params=[OnAsyncio, OnThreads], ids=["asyncio", "threads"])
+def program(request):
+    return request.param
 
 
 @pytest.fixture
@@ -165,21 +213,25 @@ RARE = ["append not done", "append unknown", "append no answer", "fenced write u
 @pytest.mark.parametrize(
     ("seeds", "situations"),
     [
-        pytest.param((10, 13, 20), USUAL, id="few"),
-        pytest.param(range(1, 201), USUAL + RARE, id="many", marks=pytest.mark.soak),
+        pytest.param(2, USUAL, id="few"),
+        pytest.param(200, USUAL + RARE, id="many", marks=pytest.mark.soak),
     ],
 )
-def test_faults_double_no_write_and_admit_no_second_holder(seeds, situations, reached):
-    assert {seed: found for seed in seeds if (found := Program(seed, reached).violations())} == {}
-    print(dict(reached))
+def test_faults_double_no_write_and_admit_no_second_holder(program, seeds, situations, reached):
+    """More seeds follow until every situation has been reached."""
+    for seed in range(1, seeds + 20):
+        assert program(seed, reached).violations() == {}, f"seed {seed}"
+        if seed >= seeds and all(reached[each] for each in situations):
+            break
+    print(f"{seed} seeds: {dict(reached)}")
     assert [each for each in situations if not reached[each]] == []
 
 
-def first_violations():
-    return next(filter(None, (Program(seed, Counter()).violations() for seed in range(1, 11))), {})
+def first_violations(program):
+    return next(filter(None, (program(seed, Counter()).violations() for seed in range(1, 11))), {})
 
 
-def test_seeds_catch_a_retry_with_a_new_sequence_number(monkeypatch):
+def test_seeds_catch_a_retry_with_a_new_sequence_number(program, monkeypatch):
     commands_to_send = Call.commands_to_send
 
     def renumbering(call, numbers):
@@ -187,17 +239,17 @@ def test_seeds_catch_a_retry_with_a_new_sequence_number(monkeypatch):
         return commands_to_send(call, numbers)
 
     monkeypatch.setattr(Call, "commands_to_send", renumbering)
-    assert any(copies > 1 for _, _, copies in first_violations().get("appends", []))
+    assert any(copies > 1 for _, _, copies in first_violations(program).get("appends", []))
 
 
-def test_seeds_catch_a_write_that_ignores_its_fence(monkeypatch):
+def test_seeds_catch_a_write_that_ignores_its_fence(program, monkeypatch):
     assert "then return 0 end" in leases.WRITE
     monkeypatch.setattr(leases, "WRITE", leases.WRITE.replace("then return 0 end", "then end"))
-    assert ("done", 0) in [each[1:] for each in first_violations().get("fenced writes", [])]
+    assert ("done", 0) in [each[1:] for each in first_violations(program).get("fenced writes", [])]
 
 
-def test_seeds_catch_a_lock_that_is_granted_while_it_is_held(monkeypatch):
+def test_seeds_catch_a_lock_that_is_granted_while_it_is_held(program, monkeypatch):
     assert "if not free then" in leases.ACQUIRE
     mutant = leases.ACQUIRE.replace("if not free then", "free = KEYS[2] if not free then")
     monkeypatch.setattr(leases, "ACQUIRE", mutant)
-    assert "two holders" in first_violations()
+    assert "two holders" in first_violations(program)

@@ -1,0 +1,94 @@
+"""A seed gives the same run in a new process, under any hash seed, and as the first or a later test."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.support.program_traces import traces
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+GUIDE = (ROOT / "docs/library/testing-asyncio-programs.md").read_text()
+OWN_CLIENT = """
+import time
+from contextlib import suppress
+import redis
+from comity import Client
+from comity.blocks import Election, Lock
+from comity.client.leases import NotHeldError
+
+def work(url):
+    with Client.from_url(url) as store, Election(store, "election"):
+        while True:
+            with suppress(redis.RedisError, NotHeldError), Lock(store, "lock", lease_s=1):
+                store.pipeline().incr("n").get("n").execute()
+            time.sleep(0.2)
+
+async def test_works(cluster):
+    for node in 1, 2:
+        cluster.start(work, cluster.url(node))
+    await cluster.inject_faults(2)
+"""
+
+
+def guide_programs():
+    """A block that is no program by itself amends the program before it."""
+    programs = []
+    for block in re.findall(r"^```py(?:thon)?\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE):
+        is_whole = "def test_" in block or "run_async(" in block
+        programs.append(block if is_whole else programs[-1] + block)
+    return programs
+
+
+PROGRAMS = {f"guide-{at}": each for at, each in enumerate(guide_programs())} | {"own-client": OWN_CLIENT}
+
+
+def as_first_in_new_process(source, seed, hash_seed):
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.support.program_traces", str(seed)],
+        input=source,
+        env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=120,
+    )
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def as_later_test(source, seed):
+    traces(source, seed + 1000)
+    return traces(source, seed)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize(
+    "seeds", [pytest.param([1], id="few"), pytest.param(range(2, 12), id="many", marks=pytest.mark.soak)]
+)
+def test_seed_gives_the_same_run(name, seeds):
+    for seed in seeds:
+        first = as_first_in_new_process(PROGRAMS[name], seed, hash_seed=seed)
+        assert first
+        assert as_later_test(PROGRAMS[name], seed) == first, f"seed {seed}"
+
+
+def test_trace_shows_a_difference_that_the_result_hides():
+    source = """
+import itertools, redis
+runs = itertools.count()
+
+def write(url):
+    redis.Redis.from_url(url).set("key", next(runs))
+
+async def test_writes(cluster):
+    await cluster.start(write, cluster.url())
+"""
+    ((first_hash, *first),), ((second_hash, *second),) = traces(source, 1), traces(source, 1)
+    assert first_hash != second_hash
+    assert first == second
