@@ -17,16 +17,13 @@ from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.pipes import is_cut
 from comity.blocks.programs.ports import Connection, Ports
 from comity.blocks.programs.transports import Address
-from comity.units import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 STALE_NUMBER = 1 << 24
 """The number of a socket whose run has ended. Real descriptors are below, and simulated ones above."""
 CONNECT_TIMEOUT_NS = 127 * SECOND_NS
 """When Linux gives up."""
 CONNECT_RETRY_NS = 200 * MILLISECOND_NS
-FREE_POLLS = 100
-"""How many calls without a timeout can find nothing in one instant. Later ones let time pass."""
-BUSY_POLL_NS = 100 * MICROSECOND_NS
 
 
 def _host_and_port(address: Any) -> tuple[Host, int]:
@@ -44,25 +41,11 @@ class Descriptors:
         self.loop, self.ports = loop, ports
         self.by_number: WeakValueDictionary[int, Descriptor] = WeakValueDictionary()
         self._numbers = itertools.count(STALE_NUMBER + 1)
-        self._polled_at_ns = self._polls = 0
 
     def add(self, descriptor: Descriptor) -> int:
         """Return a new number for a socket."""
         self.by_number[number := next(self._numbers)] = descriptor
         return number
-
-    def wait(self, is_done: Callable[[], bool], timeout_s: float | None) -> bool:
-        """Block the calling thread until `is_done()`. Return False after the timeout."""
-        if is_done():
-            return True
-        if timeout_s == 0:
-            now_ns = self.loop.world.now_ns
-            self._polls = self._polls + 1 if now_ns == self._polled_at_ns else 1
-            self._polled_at_ns = now_ns
-            if self._polls <= FREE_POLLS or self.loop.threads.current is None:
-                return False
-            timeout_s = BUSY_POLL_NS / SECOND_NS
-        return self.loop.threads.wait(is_done, timeout_s)
 
 
 class Descriptor:

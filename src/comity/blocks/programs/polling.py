@@ -70,7 +70,7 @@ class Poll:
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
         """Wait for events, for `timeout` milliseconds."""
         timeout_s = None if timeout is None or timeout < 0 else timeout / 1000
-        return self.events() if self._table.wait(lambda: bool(self.events()), timeout_s) else []
+        return self.events() if self._table.loop.threads.wait(lambda: bool(self.events()), timeout_s) else []
 
 
 def _select(
@@ -97,7 +97,7 @@ def _select(
 
     if any(events & select.POLLNVAL for _, events in poll.events()):
         raise os_error(errno.EBADF)
-    table.wait(lambda: any(ready()), timeout_s)
+    table.loop.threads.wait(lambda: any(ready()), timeout_s)
     return ready()
 
 
