@@ -196,6 +196,18 @@ def cancel_keeping_verdict(
     return cancel(msg)
 
 
+def watch_gathering(outer: asyncio.Future[Any]) -> None:
+    """Fail the run for an assertion that `gather` drops, because it has raised another error already."""
+
+    def check(child: asyncio.Future[Any]) -> None:
+        if not child.cancelled() and (error := child.exception()) and is_verdict(error):
+            child.get_loop().default_exception_handler({"message": "Exception in gather", "exception": error})
+
+    if (first := outer._exception) is not None and not is_verdict(first):
+        for child in getattr(outer, "_children", ()):
+            child.add_done_callback(check)
+
+
 def withdraw(task: asyncio.Task[Any], owner: object) -> None:
     """Take a task that will never run again out of the queue or lock that it waits for.
 

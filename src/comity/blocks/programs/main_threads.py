@@ -37,10 +37,15 @@ async def call(loop: Loop, work: Callable[[], Any]) -> Any:
     if inspect.iscoroutinefunction(work):
         return await work()
     context, shown = copy_context(), None if _returns_only_none(work) else loop
+    signals = loop.life.signals
 
     def main() -> Any:
         hooks.show_loop(shown)
-        result = context.run(work)
+        signals.hand_to(threading.current_thread())
+        try:
+            result = context.run(work)
+        finally:
+            signals.hand_to(None)
         hooks.show_loop(None)
         return result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -12,7 +13,7 @@ from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.signals import checked
 from comity.blocks.programs.substitutes import Substitutes
 
-_REFUSED = ("pause", "sigwait", "sigwaitinfo", "sigtimedwait", "pthread_kill")
+_REFUSED = ("sigwait", "sigwaitinfo", "sigtimedwait", "pthread_kill")
 _STOPPING = {signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 
 
@@ -23,7 +24,9 @@ class _Calls:
         self._loop = loop
 
     def signal(self, _: object, signalnum: int, handler: Any) -> Any:
-        return self._loop.life.signals.set_handler(signalnum, handler)
+        if (signals := self._loop.threads.own_signals()) is None and self._loop.threads.current is not None:
+            raise ValueError("signal only works in main thread of the main interpreter")
+        return (signals or self._loop.life.signals).set_handler(signalnum, handler)
 
     def getsignal(self, _: object, signalnum: int) -> Any:
         return self._loop.life.signals.handler(signalnum)
@@ -32,14 +35,24 @@ class _Calls:
         return self._loop.life.signals.pending
 
     def pthread_sigmask(self, _: object, how: int, mask: Iterable[int]) -> set[int]:
-        return self._loop.life.signals.mask(how, set(map(checked, mask)))
+        numbers = set(map(checked, mask))
+        if (signals := self._loop.threads.own_signals()) is None:
+            return set()  # Only the main thread handles signals, so only its mask matters.
+        previous = signals.mask(how, numbers)
+        self._loop.threads.handle_signals()
+        return previous
+
+    def pause(self, _: object) -> None:
+        signals = self._loop.life.signals
+        count = signals.handled_count
+        self._loop.threads.wait(lambda: signals.handled_count > count)
 
     def raise_signal(self, _: object, signalnum: int) -> None:
         signals = self._loop.life.signals
         if signalnum in _STOPPING and signals.handler(signalnum) is signal.SIG_DFL:
             self._loop.refuse("a signal that suspends its process", "use the process's `pause`")
         signals.send(signalnum)
-        signals.handle()
+        self._loop.threads.handle_signals()
 
     def kill(self, real: Callable[[int, int], None], pid: int, number: int) -> None:
         if number and pid == os.getpid():
@@ -76,6 +89,11 @@ def replace_signals(substitutes: Substitutes, loop: Loop) -> None:
     def refuse(name: str, /, *_: object) -> None:
         loop.refuse(f"signal.{name}", "install a handler, and wait for an event that it sets")
 
+    def main_thread(real: Callable[[], threading.Thread]) -> threading.Thread:
+        """Libraries install their handlers only if they run on this one."""
+        return (loop.threads.current and loop.life.signals.main_thread) or real()
+
+    substitutes.replace(threading, "main_thread", main_thread)
     for name in vars(_Calls):
         if not name.startswith("_"):
             substitutes.replace(os if name == "kill" else signal, name, getattr(calls, name))

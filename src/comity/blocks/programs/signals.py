@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import errno
 import inspect
+import math
 import os
 import signal
+import threading
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from typing import Any
 
 from comity.blocks.programs.callbacks import LoopState
+from comity.units import SECOND_NS
 
 _HARMLESS = {signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH}
 """Their default action is none."""
@@ -40,14 +43,15 @@ class Signals:
         self._callbacks: dict[int, Callable[[], object]] = {}
         self._pending: dict[int, None] = {}
         self._blocked: set[int] = set()
-        self._alarm: Any = None
+        self._alarm_ns: int | None = None
         self._interval_s = 0.0
         self.on_fatal: Callable[[int], None] = self._end_run
         """Takes the default action of a signal, which is to end the process."""
         self.on_error: Callable[[BaseException], None] = loop.fail
         """Takes what a handler has raised on the event loop, such as `SystemExit`."""
-        self.has_main_thread = False
-        """Whether a thread calls `handle` while it waits. Otherwise the event loop does."""
+        self.main_thread: threading.Thread | None = None
+        """The thread that calls `handle` while it waits. Without one, the event loop does."""
+        self.handled_count = 0
 
     def _end_run(self, number: int) -> None:
         name = getattr(number, "name", f"signal {number}")
@@ -58,6 +62,7 @@ class Signals:
         self._handlers.clear()
         self._callbacks.clear()
         self._pending.clear()
+        self._alarm_ns = None
 
     # -- handlers
 
@@ -102,8 +107,6 @@ class Signals:
         if how not in masks:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._blocked = masks[how] - _UNCATCHABLE
-        if self.is_due:
-            self._soon(self._handle_on_loop)
         return set(previous)
 
     # -- delivery
@@ -123,24 +126,33 @@ class Signals:
         self._pending[checked(number)] = None
         self._soon(self._handle_on_loop)
 
-    def handle(self) -> None:
-        """Call the handlers of the signals that are due. Their exceptions reach the caller."""
+    def hand_to(self, thread: threading.Thread | None) -> None:
+        """Let a thread handle the signals from now on, or else the event loop."""
+        self.main_thread = thread
+        if self.is_due:
+            self._soon(self._handle_on_loop)
+
+    def handle(self) -> bool:
+        """Call the handlers that are due, which may raise, and return whether a signal was fatal."""
         while self.is_due:
             number = next(each for each in self._pending if each not in self._blocked)
             del self._pending[number]
             if callable(handler := self.handler(number)):
                 if callback := self._callbacks.get(number):
                     self._soon(partial(self._call_back, callback))
+                self.handled_count += 1
                 handler(int(number), inspect.currentframe())
             elif handler is signal.SIG_DFL and number not in _HARMLESS:
                 self._pending.clear()
                 self.on_fatal(number)
+                return True
+        return False
 
     def _soon(self, call: Callable[[], None]) -> None:
         self._loop.call_soon(call, context=self._new_context())
 
     def _handle_on_loop(self) -> None:
-        if not self.has_main_thread:
+        if self.main_thread is None:
             try:
                 self.handle()
             except BaseException as error:  # noqa: BLE001
@@ -156,22 +168,22 @@ class Signals:
 
     def timer(self) -> tuple[float, float]:
         """Do as `signal.getitimer` for `ITIMER_REAL`."""
-        if self._alarm is None:
+        if self._alarm_ns is None:
             return 0.0, 0.0
-        return max(self._alarm.when() - self._loop.time(), 1e-6), self._interval_s
+        return max((self._alarm_ns - self._loop.world.now_ns) / SECOND_NS, 1e-6), self._interval_s
 
     def set_timer(self, delay_s: float, interval_s: float = 0.0) -> tuple[float, float]:
         """Do as `signal.setitimer` for `ITIMER_REAL`."""
         if delay_s < 0 or interval_s < 0:
             raise signal.ItimerError(errno.EINVAL, os.strerror(errno.EINVAL))
-        previous = self.timer()
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm, self._interval_s = None, float(interval_s)
-        if delay_s:
-            self._alarm = self._loop.call_later(delay_s, self._ring, context=self._new_context())
+        previous, world = self.timer(), self._loop.world
+        self._alarm_ns = world.now_ns + math.ceil(delay_s * SECOND_NS) if delay_s else None
+        self._interval_s = float(interval_s)
+        if self._alarm_ns is not None:
+            world.at(self._alarm_ns, self._ring, self._alarm_ns)  # A callback would wait for a blocking call.
         return previous
 
-    def _ring(self) -> None:
-        self.set_timer(self._interval_s, self._interval_s)
-        self.send(signal.SIGALRM)
+    def _ring(self, due_ns: int) -> None:
+        if due_ns == self._alarm_ns:
+            self.set_timer(self._interval_s, self._interval_s)
+            self.send(signal.SIGALRM)

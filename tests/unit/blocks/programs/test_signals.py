@@ -2,11 +2,14 @@
 
 import asyncio
 import os
+import queue
 import signal
 import sys
+import threading
 import time
 
 import pytest
+import uvicorn
 
 from comity.blocks import SimulatedCluster
 
@@ -165,3 +168,124 @@ def test_fault_terminate_restarts_a_process_however_it_answers(install):
         assert bool(events) == (install is by_loop)
 
     run(main)
+
+
+def test_handler_of_a_plain_function_runs_on_its_main_thread_and_its_sleep_goes_on():
+    def service():
+        seen, start_s = [], time.monotonic()
+        by_signal(signal.SIGTERM, lambda: seen.append((threading.current_thread(), time.monotonic())))
+        time.sleep(3)
+        ((thread, handled_s),) = seen
+        assert thread is threading.current_thread() is threading.main_thread()
+        return handled_s - start_s, time.monotonic() - start_s
+
+    async def main(cluster):
+        process = cluster.start(service)
+        await asyncio.sleep(1)
+        process.terminate()
+        return await process
+
+    assert run(main) == pytest.approx((1, 3), abs=0.02)
+
+
+def as_coroutine(work):
+    async def call():
+        return work()
+
+    return call
+
+
+@pytest.mark.parametrize("kind", [lambda work: work, as_coroutine])
+@pytest.mark.parametrize(
+    "block", [lambda: time.sleep(9), lambda: queue.Queue().get(), lambda: signal.pause()]
+)
+def test_alarm_interrupts_a_blocking_call(kind, block):
+    def job():
+        start_s = time.monotonic()
+        by_signal(signal.SIGALRM, lambda: 1 / 0)
+        signal.alarm(2)
+        with pytest.raises(ZeroDivisionError):
+            block()
+        time.sleep(10)
+        return time.monotonic() - start_s
+
+    async def main(cluster):
+        return await cluster.start(kind(job))
+
+    assert run(main) == pytest.approx(12, abs=0.02)
+
+
+@pytest.mark.parametrize("kind", [lambda work: work, as_coroutine])
+@pytest.mark.parametrize("is_its_own", [False, True])
+def test_default_action_ends_a_process_in_the_middle_of_a_call(kind, is_its_own):
+    events = []
+
+    def service():
+        try:
+            signal.raise_signal(signal.SIGTERM) if is_its_own else time.sleep(9)
+            events.append("went on")
+        finally:
+            events.append("finally")
+
+    async def main(cluster):
+        process = cluster.start(kind(service))
+        await asyncio.sleep(1)
+        process.terminate()
+        await asyncio.sleep(0.1)
+        assert not process.is_running
+
+    run(main)
+    assert events == []
+
+
+def test_other_threads_neither_set_handlers_nor_block_signals():
+    def helper():
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+        with pytest.raises(ValueError, match="main thread"):
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        os.kill(os.getpid(), signal.SIGUSR1)
+
+    def service():
+        seen = []
+        by_signal(signal.SIGUSR1, lambda: seen.append(threading.current_thread()))
+        threading.Timer(1, helper).start()
+        signal.pause()
+        return seen == [threading.current_thread()]
+
+    async def main(cluster):
+        return await cluster.start(service)
+
+    assert run(main)
+
+
+def test_terminated_uvicorn_answers_its_request_and_shuts_down():
+    events = []
+
+    async def app(scope, receive, send):
+        if scope["type"] == "http":
+            await asyncio.sleep(2)
+            await send({"type": "http.response.start", "status": 200, "headers": []})
+            await send({"type": "http.response.body", "body": b"done"})
+            return
+        for _ in range(2):
+            events.append(kind := (await receive())["type"])
+            await send({"type": f"{kind}.complete"})
+
+    async def serve_http():
+        await uvicorn.Server(uvicorn.Config(app, host="0.0.0.0", port=80, log_config=None)).serve()
+
+    async def main(cluster):
+        server = cluster.start(serve_http, name="shop")
+        await asyncio.sleep(1)
+        reader, writer = await asyncio.open_connection("shop", 80)
+        writer.write(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
+        await asyncio.sleep(0.5)
+        server.terminate()
+        await asyncio.sleep(0.5)
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection("shop", 80)
+        assert b"done" in await reader.read()
+        await server
+
+    run(main)
+    assert events == ["lifespan.startup", "lifespan.shutdown"]

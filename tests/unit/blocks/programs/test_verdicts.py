@@ -2,8 +2,11 @@
 
 import asyncio
 import gc
+import threading
+import time
 from asyncio import all_tasks
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -158,3 +161,78 @@ def test_task_factory_serves_its_own_process_and_run_only():
     cluster = SimulatedCluster(1)
     for _ in range(2):
         cluster.run_async(main())
+
+
+def check_on_a_thread():
+    time.sleep(1)
+    violate()
+
+
+async def give_up_on_a_thread():
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.to_thread(check_on_a_thread), 0.5)
+
+
+@pytest.mark.parametrize(
+    "begin",
+    [
+        lambda: threading.Thread(target=check_on_a_thread).start(),
+        lambda: ThreadPoolExecutor().submit(check_on_a_thread),
+        lambda: ThreadPoolExecutor().map(lambda _: check_on_a_thread(), [1]),
+        lambda: asyncio.get_running_loop().run_in_executor(None, check_on_a_thread),
+        lambda: asyncio.create_task(give_up_on_a_thread()),
+    ],
+)
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_assertion_on_a_thread_that_nobody_reads_fails_the_run(begin, is_killed):
+    async def service():
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+        kept = begin()
+        await asyncio.sleep(3, kept)
+
+    async def main(cluster):
+        process = cluster.start(service)
+        await asyncio.sleep(2)
+        if is_killed:
+            process.kill()
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+def test_assertion_on_a_thread_that_the_test_expects_passes():
+    async def main(_):
+        with pytest.raises(AssertionError):
+            await asyncio.to_thread(check_on_a_thread)
+        with pytest.raises(AssertionError):
+            ThreadPoolExecutor().submit(check_on_a_thread).result()
+        return "passed"
+
+    assert run(main) == "passed"
+
+
+@pytest.mark.parametrize("returns_exceptions", [False, True])
+def test_assertion_that_gather_drops_fails_the_run(returns_exceptions):
+    async def fail():
+        raise KeyError
+
+    async def main(_):
+        with suppress(KeyError, TimeoutError):
+            all_three = asyncio.gather(
+                fail(), check(), asyncio.sleep(9), return_exceptions=returns_exceptions
+            )
+            await asyncio.wait_for(all_three, 2)
+        await asyncio.sleep(2)
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
+
+
+def test_assertion_behind_a_shield_whose_waiter_has_left_fails_the_run():
+    async def main(_):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.shield(check()), 0.5)
+        await asyncio.sleep(2)
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
