@@ -234,13 +234,18 @@ def _repeating_command(item: pytest.Item, seed: int, faults: Sequence[str] | Non
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Replace the output that pytest has captured from all runs by that of the reported one."""
     report = yield
     if _SEED_LOG in item.stash:
         seed, log = item.stash[_SEED_LOG]
         mixed = {f"Captured {kind} call" for kind in ("log", "stdout", "stderr")}
         report.sections = [section for section in report.sections if section[0] not in mixed]
+        notes = getattr(call.excinfo.value, "__notes__", ()) if call.excinfo else ()
+        if notes and "comity: seed" not in report.longreprtext:  # As after `pytest.fail(pytrace=False)`.
+            report.sections.insert(0, ("comity", notes[-1]))
         if log:
             report.sections.append((f"Captured log and output of seed {seed}", log))
         if report.when == "teardown":  # A plugin may run the test again.

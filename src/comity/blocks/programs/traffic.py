@@ -25,6 +25,8 @@ _HTTP_STATUS = re.compile(rb"HTTP/1\.[01] ((?!100)\d{3}[^\r]*)\r\n")
 _HTTP_HEAD_BYTES = 512
 _GREETINGS = (b"SETINFO", b"SETNAME", b"MAINT_NOTIFICATIONS")
 """The subcommands of CLIENT that libraries send on each connection."""
+_CHORES = (b"HELLO", b"COMMAND", b"COMITY.ROUTES")
+"""What clients ask by themselves."""
 _STREAMING = (b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE", b"MONITOR")
 """After these, or CLIENT REPLY, a reply need not answer the oldest command."""
 
@@ -54,7 +56,7 @@ class Traffic:
         self._numbers = itertools.count()
         self._last: dict[str, deque[Exchange]] = defaultdict(deque)
         self._unanswered: dict[str, list[Exchange]] = defaultdict(list)
-        self._hellos: dict[str, Exchange] = {}
+        self._chores: dict[str, Exchange] = {}
         """The last of each process. It is of interest only if it has failed."""
 
     def begin(self, process: str, server: str, request: list[bytes] | str | None) -> Exchange:
@@ -65,8 +67,8 @@ class Traffic:
         """Add an exchange, in place of its process's oldest."""
         if self.is_frozen:
             return
-        if isinstance(exchange.request, list) and exchange.request[0].upper() == b"HELLO":
-            self._hellos[exchange.process] = exchange
+        if isinstance(exchange.request, list) and exchange.request[0].upper() in _CHORES:
+            self._chores[exchange.process] = exchange
             return
         last = self._last[exchange.process]
         last.append(exchange)
@@ -77,8 +79,8 @@ class Traffic:
     def exchanges(self) -> list[Exchange]:
         """Return all that are kept, in the order in which they began."""
         earlier = filter(_is_unanswered, itertools.chain(*self._unanswered.values()))
-        hellos = [each for each in self._hellos.values() if not isinstance(each.reply, dict | list)]
-        return sorted(itertools.chain(earlier, hellos, *self._last.values()), key=lambda each: each.number)
+        chores = [each for each in self._chores.values() if not isinstance(each.reply, dict | list)]
+        return sorted(itertools.chain(earlier, chores, *self._last.values()), key=lambda each: each.number)
 
 
 def _is_unanswered(exchange: Exchange) -> bool:

@@ -214,7 +214,8 @@ def test_threads_with_blocking_sockets_show_their_commands_and_log(connect):
         raise KeyError
 
     _, note = report_of(program)
-    assert timed(note)[-3:] == [
+    assert "was the same" in note
+    assert timed(note) == [
         "worker to node1: SET a 1 -> OK",
         "worker to node1: INCRBY a 1 -> 2",
         "worker ERROR shop: 2",

@@ -1,5 +1,7 @@
 """The fixture `comity_simulation`."""
 
+import re
+
 import pytest
 
 pytest_plugins = ["pytester"]
@@ -67,7 +69,7 @@ def test_pytest_shows_the_output_of_the_failing_seed_alone(pytester):
             print("printed in", seed)
             logging.warning("logged in %s", seed)
             if seed == "seed 3":
-                pytest.fail("wrong")
+                pytest.fail("wrong", pytrace=False)
         """
     )
     result = pytester.runpytest_inprocess(*OPTIONS)
