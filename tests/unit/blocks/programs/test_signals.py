@@ -196,9 +196,7 @@ def as_coroutine(work):
 
 
 @pytest.mark.parametrize("kind", [lambda work: work, as_coroutine])
-@pytest.mark.parametrize(
-    "block", [lambda: time.sleep(9), lambda: queue.Queue().get(), lambda: signal.pause()]
-)
+@pytest.mark.parametrize("block", [lambda: time.sleep(9), lambda: queue.Queue().get(), signal.pause])
 def test_alarm_interrupts_a_blocking_call(kind, block):
     def job():
         start_s = time.monotonic()
@@ -289,3 +287,20 @@ def test_terminated_uvicorn_answers_its_request_and_shuts_down():
 
     run(main)
     assert events == ["lifespan.startup", "lifespan.shutdown"]
+
+
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_handler_that_exits_ends_a_plain_function(has_returned):
+    def service():
+        by_signal(signal.SIGTERM, sys.exit)
+        threading.Thread(target=time.sleep, args=[100], daemon=not has_returned).start()
+        time.sleep(0 if has_returned else 100)
+
+    async def main(cluster):
+        process = cluster.start(service)
+        await asyncio.sleep(1)
+        process.terminate()
+        await asyncio.sleep(0.1)
+        assert not process.is_running
+
+    run(main)

@@ -1,5 +1,6 @@
 """Stored functions follow every run, and nothing stays replaced after one."""
 
+import _thread
 import asyncio
 import datetime
 import gc
@@ -10,7 +11,7 @@ import threading
 import time
 import uuid
 import warnings
-from contextlib import suppress
+from contextlib import nullcontext
 from types import BuiltinFunctionType, FunctionType
 from uuid import uuid1
 
@@ -104,8 +105,9 @@ ENDINGS = {
     "return": lambda: None,
     "failure": lambda: _raise(AssertionError()),
     "interrupt": lambda: _raise(KeyboardInterrupt()),
+    "ctrl-c on a thread": lambda: threading.Thread(target=_thread.interrupt_main).start(),
     "exit": sys.exit,
-    "timeout": lambda: time.monotonic(),  # noqa: PLW0108
+    "timeout": lambda: None,
 }
 
 
@@ -117,7 +119,7 @@ def test_nothing_stays_replaced_after_a_run(ending):
         signal.signal(signal.SIGUSR1, print)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
         signal.setitimer(signal.ITIMER_REAL, 1000, 1000)
-        await asyncio.sleep(100)
+        await asyncio.to_thread(time.sleep, 100)
 
     async def main(cluster):
         cluster.start(service)
@@ -126,9 +128,10 @@ def test_nothing_stays_replaced_after_a_run(ending):
         asyncio.get_running_loop().call_soon(ENDINGS[ending])
         await asyncio.sleep(100 if ending == "timeout" else 1)
 
-    with suppress(AssertionError, KeyboardInterrupt, SystemExit, TimeoutError):
-        run(lambda _: asyncio.sleep(0))  # It may import modules.
-        before = _snapshot()
+    run(lambda _: asyncio.to_thread(int))  # It may import modules.
+    before = _snapshot()
+    errors = (AssertionError, KeyboardInterrupt, SystemExit, TimeoutError)
+    with nullcontext() if ending == "return" else pytest.raises(errors):
         run(main)
     after = _snapshot()
     assert during["time", "", "time"] != before["time", "", "time"]

@@ -236,3 +236,19 @@ def test_assertion_behind_a_shield_whose_waiter_has_left_fails_the_run():
 
     with pytest.raises(AssertionError, match="two holders"):
         run(main)
+
+
+def test_task_that_bypasses_the_loop_belongs_to_its_process():
+    async def service():
+        checker = asyncio.Task(check())
+        await asyncio.sleep(2)
+        checker.cancel()
+
+    async def main(cluster):
+        process = cluster.start(service)
+        await asyncio.sleep(0.5)
+        if all_tasks() == {asyncio.current_task()}:
+            await process
+
+    with pytest.raises(AssertionError, match="two holders"):
+        run(main)
