@@ -37,11 +37,14 @@ async def test_works(cluster):
 
 
 def guide_programs():
-    """A block that is no program by itself amends the program before it."""
+    """A block that is no program by itself replaces a nested function of the program before it."""
     programs = []
     for block in re.findall(r"^```py(?:thon)?\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE):
-        is_whole = "def test_" in block or "run_async(" in block
-        programs.append(block if is_whole else programs[-1] + block)
+        if "def test_" in block or "run_async(" in block:
+            programs.append(block)
+        else:
+            (old,) = re.findall(re.escape(block.splitlines()[0]) + r"\n(?: {8}.*\n)+", programs[-1])
+            programs.append(programs[-1].replace(old, block))
     return programs
 
 

@@ -124,7 +124,7 @@ def leaks(seeds):
 def used_blocks():
     while gc.collect():
         pass
-    sys._clear_type_cache()
+    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
     return sys.getallocatedblocks()
 
 
