@@ -34,6 +34,18 @@ async def test_works(cluster):
         cluster.start(work, cluster.url(node))
     await cluster.inject_faults(2)
 """
+STANDARD_LIBRARY = """
+import os, tempfile, threading, uuid
+from concurrent.futures import ThreadPoolExecutor, wait
+
+def work():
+    with tempfile.TemporaryDirectory(), ThreadPoolExecutor(4) as pool:
+        done, _ = wait([pool.submit(lambda: threading.current_thread().name) for _ in range(8)])
+    return [each.result() for each in done], threading.Thread(target=work).name, uuid.getnode(), os.urandom(8)
+
+async def test_works(cluster):
+    return await cluster.start(work)
+"""
 
 
 def guide_programs():
@@ -48,7 +60,8 @@ def guide_programs():
     return programs
 
 
-PROGRAMS = {f"guide-{at}": each for at, each in enumerate(guide_programs())} | {"own-client": OWN_CLIENT}
+PROGRAMS = {f"guide-{at}": each for at, each in enumerate(guide_programs())}
+PROGRAMS |= {"own-client": OWN_CLIENT, "standard-library": STANDARD_LIBRARY}
 
 
 def as_first_in_new_process(source, seed, hash_seed):

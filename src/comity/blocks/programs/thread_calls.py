@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import re
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -46,6 +47,31 @@ def replace_threads(substitutes: Substitutes, loop: Loop) -> None:
     substitutes.replace(time, "sleep", sleep)
     _hash_by_number(substitutes, threading.Thread)
     _hash_by_number(substitutes, Future)
+    _number_default_names(substitutes)
+
+
+def _number_default_names(substitutes: Substitutes) -> None:
+    """Count threads and pools from the start of the run. Python counts from that of the interpreter."""
+    threads, pools = itertools.count(1), itertools.count()
+
+    def thread(real: Callable[..., None], made: threading.Thread, /, *args: Any, **kwargs: Any) -> None:
+        real(made, *args, **kwargs)
+        if not (any(args[2:3]) or kwargs.get("name")):
+            made.name = re.sub(r"\d+", str(next(threads)), made.name, count=1)
+
+    def pool(
+        real: Callable[..., None],
+        made: ThreadPoolExecutor,
+        /,
+        max_workers: int | None = None,
+        thread_name_prefix: str = "",
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        real(made, max_workers, thread_name_prefix or f"ThreadPoolExecutor-{next(pools)}", *args, **kwargs)
+
+    substitutes.replace(threading.Thread, "__init__", thread)
+    substitutes.replace(ThreadPoolExecutor, "__init__", pool)
 
 
 def _hash_by_number(substitutes: Substitutes, kind: Any) -> None:
