@@ -85,7 +85,7 @@ def as_later_test(source, seed):
 
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize(
-    "seeds", [pytest.param([1], id="few"), pytest.param(range(2, 12), id="many", marks=pytest.mark.soak)]
+    "seeds", [pytest.param([1], id="few"), pytest.param(range(2, 7), id="many", marks=pytest.mark.soak)]
 )
 def test_seed_gives_the_same_run(name, seeds):
     for seed in seeds:

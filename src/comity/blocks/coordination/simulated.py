@@ -40,6 +40,10 @@ _IS_BLOCKING = ContextVar("comity_is_blocking", default=False)
 """Whether the running coroutine is the body of a synchronous method, on a thread of a program."""
 
 
+def _loop_of(life: Life) -> NetworkLoop:
+    return cast("NetworkLoop", life.loop)
+
+
 class _VirtualFlag:
     def __init__(self, runtime: SimulatedRuntime) -> None:
         self._runtime = runtime
@@ -61,7 +65,7 @@ class _VirtualFlag:
             await _Wait(self, math.inf if timeout_s is None else max(timeout_s, 0))
             return self._is_set
         if _IS_BLOCKING.get():
-            return life.loop.threads.wait(self.is_set, timeout_s)
+            return _loop_of(life).threads.wait(self.is_set, timeout_s)
         woken = asyncio.Event()
         self.waiters.append(woken.set)
         try:
@@ -270,7 +274,7 @@ class SimulatedRuntime(Runtime):
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         if (life := self.life) is not None:
-            if life.loop.threads.current is None:
+            if _loop_of(life).threads.current is None:
                 work.close()
                 raise RuntimeError("in a coroutine, use the asyncio form, such as AsyncLock for Lock")
             token = _IS_BLOCKING.set(True)
@@ -306,7 +310,7 @@ class SimulatedRuntime(Runtime):
         if request is not None:
             reply = await self._reply_to(request, patience_s)
         elif life is not None and _IS_BLOCKING.get():
-            reply = _exchange_blocking(cast("NetworkLoop", life.loop), self._node, encoded, patience_s)
+            reply = _exchange_blocking(_loop_of(life), self._node, encoded, patience_s)
         else:
             reply = await _exchange(self._node, encoded, patience_s)
         if isinstance(reply, CommandError):
