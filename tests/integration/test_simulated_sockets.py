@@ -234,6 +234,19 @@ def shutdown_wakes_a_reader_and_an_acceptor(kit):
 
 
 @program
+def close_does_not_wake_a_reader(kit):
+    client, server = kit.pair()
+    reading = kit.spawn(attempt, server.recv, 2, socket.MSG_WAITALL)
+    client.send(b"a")
+    while select.select([server], [], [], BRIEF_S)[0]:  # Until the reader has begun.
+        time.sleep(0.001)
+    server.close()
+    blocked = attempt(reading.result, BRIEF_S)
+    client.send(b"b")
+    return blocked, reading.result(), client.recv(1)
+
+
+@program
 def files_outlive_their_socket(kit):
     client, server = kit.pair()
     with client.makefile("w", encoding="utf-8") as out, server.makefile("rb") as lines:
@@ -290,7 +303,7 @@ def subclass_keeps_its_methods(kit):
 def socketpair_with_select_and_poll(kit):
     one, other = map(kit.enter_context, socket.socketpair())
     (poll := select.poll()).register(other, select.POLLIN)
-    seen = [poll.poll(1), [len(each) for each in select.select([other], [other], [other], 0)]]
+    seen = [one.family, poll.poll(1), [len(each) for each in select.select([other], [other], [other], 0)]]
     one.send(b"x")
     seen.append(poll.poll() == [(other.fileno(), select.POLLIN)])
     poll.modify(other, select.POLLOUT)

@@ -62,7 +62,7 @@ class Descriptor:
         self.watchers: dict[object, Callable[[], None]] = {}
         """What to call when it may have become ready."""
         self.users = 0
-        """How many socket objects and files keep it open."""
+        """How many socket objects, numbers and calls keep it open."""
         self.is_listening = self.is_connecting = self.is_closed = False
         self._is_read_shut = self._is_handed_over = False
         self._error: OSError | None = None
@@ -89,6 +89,10 @@ class Descriptor:
 
     # -- listening
 
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise os_error(errno.EBADF)
+
     def check_own(self, host: Host) -> None:
         """Raise an error unless it is a name or an address of the socket's machine."""
         machine = self.life.machine
@@ -97,6 +101,7 @@ class Descriptor:
 
     def bind(self, address: Any) -> None:
         """Take a port. The socket shows the address under which other processes reach it."""
+        self._check_open()
         host, port = _host_and_port(address)
         ports, machine = self.table.ports, self.life.machine
         if self.own[1]:
@@ -107,6 +112,7 @@ class Descriptor:
 
     def listen(self) -> None:
         """Let connections in. Their queue has no limit."""
+        self._check_open()
         if self.connection is not None or self.is_connecting:
             raise os_error(errno.EINVAL)
         if not self.own[1]:
@@ -130,6 +136,7 @@ class Descriptor:
 
     def connect(self, address: Any, *, is_recorded: bool = False) -> None:
         """Begin to connect. When `is_connecting` ends, `take_error` has the result."""
+        self._check_open()
         host, port = _host_and_port(address)
         if self.is_connecting:
             raise os_error(errno.EALREADY)
@@ -247,6 +254,13 @@ class Descriptor:
         while self.backlog:
             (unaccepted := self.backlog.popleft()).set_option(*LINGER, RESET_ON_CLOSE)
             unaccepted.close()
+
+    def __enter__(self) -> None:
+        """Count a blocking call as a user. So, as on Linux, another thread's `close` does not end it."""
+        self.users += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
 
     def release(self) -> None:
         """Lose a user, and close after the last."""

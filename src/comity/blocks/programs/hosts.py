@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _socket
 import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address
@@ -102,7 +101,7 @@ class Hosts:
     def replace_lookups(self, substitutes: Substitutes) -> None:
         """Answer the lookups of `socket`."""
         replace = substitutes.replace
-        replace(_socket, "getaddrinfo", lambda _, *args, **kwargs: self.address_info(*args, **kwargs))
+        replace(socket, "getaddrinfo", lambda _, *args, **kwargs: self.address_info(*args, **kwargs))
         replace(socket, "getnameinfo", lambda _, address, flags: self.name_info(address, flags))
         replace(socket, "gethostname", lambda _: self._loop.life.machine.name)
         replace(socket, "gethostbyname", lambda _, host: self.resolve(host))

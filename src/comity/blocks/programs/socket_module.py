@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _socket
 import errno
 import socket
 from collections.abc import Callable
@@ -19,6 +18,10 @@ from comity.blocks.programs.substitutes import Substitutes
 
 _NO_BLOCKING = getattr(socket, "SOCK_NONBLOCK", 0)
 _TYPE_FLAGS = _NO_BLOCKING | getattr(socket, "SOCK_CLOEXEC", 0)
+
+
+def _first_timeout_s(kind: int) -> float | None:
+    return 0.0 if kind & _NO_BLOCKING else socket.getdefaulttimeout()
 
 
 @cache
@@ -49,7 +52,7 @@ class _Maker:
         fileno: int | None = None,
     ) -> None:
         loop, kind = self._table.loop, socket.SOCK_STREAM if type == -1 else type
-        timeout_s = 0.0 if kind & _NO_BLOCKING else socket.getdefaulttimeout()
+        timeout_s = _first_timeout_s(kind)
         family = socket.AF_INET if family == -1 else family
         if fileno is not None:
             made.open(descriptor := self._find(fileno), timeout_s, family)
@@ -70,13 +73,20 @@ class _Maker:
             raise os_error(errno.EBADF)
         return descriptor
 
-    def pair(self, _real: object, _family: int = -1, kind: int = socket.SOCK_STREAM, _proto: int = 0) -> Any:
+    def pair(
+        self,
+        _real: object,
+        family: int | None = None,
+        type: int = socket.SOCK_STREAM,  # noqa: A002
+        proto: int = 0,
+    ) -> tuple[Socket, ...]:
         table, life, address = self._table, self._table.loop.life, (LOOPBACK, 0)
-        if kind & ~_TYPE_FLAGS != socket.SOCK_STREAM:
+        if type & ~_TYPE_FLAGS != socket.SOCK_STREAM:
             table.loop.refuse("socket.socketpair for datagrams", "use SOCK_STREAM")
         one, other = (Pipe(table.ports.links, life.machine, life.machine) for _ in range(2))
         ends = Connection(one, other, address, address), Connection(other, one, address, address)
-        return tuple(Socket.of(Descriptor(table, life, each), None) for each in ends)
+        timeout_s, family = _first_timeout_s(type), family or socket.AF_UNIX
+        return tuple(Socket.of(Descriptor(table, life, each), timeout_s, family) for each in ends)
 
     def dup(self, real: Callable[[int], int], number: int) -> int:
         if number < STALE_NUMBER:
@@ -96,6 +106,6 @@ def replace_sockets(substitutes: Substitutes, table: Descriptors) -> None:
     maker = _Maker(table)
     substitutes.replace_inherited(socket.socket, "__new__", maker.new)
     substitutes.replace(socket.socket, "__init__", maker.init)
-    substitutes.replace(_socket, "socketpair", maker.pair)
+    substitutes.replace(socket, "socketpair", maker.pair)
     substitutes.replace(socket, "dup", maker.dup)
     substitutes.replace(socket, "close", maker.close)

@@ -167,6 +167,8 @@ def test_socket_of_an_earlier_run_looks_closed_by_its_peer():
         assert old.recv(1) == b""
         with pytest.raises(BrokenPipeError):
             old.send(b"x")
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            old.connect(("node1", 6379))
 
     old, _ = run(main)
     in_process(reuse)
