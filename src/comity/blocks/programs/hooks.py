@@ -1,5 +1,7 @@
 """Everything here that relies on internals of CPython, its standard library or anyio.
 
+Add each private name to `missing_names`, which is checked at the start of a run.
+
 Assigning to `time.time` would miss every reference that exists already: `from time import time`, a default
 argument, a dataclass's `default_factory`. It would also stay behind in modules that are imported meanwhile.
 So the function object itself is pointed at the substitute, and later pointed back.
@@ -31,8 +33,14 @@ Wrap = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 IMPORT_FUNCTION = (importlib.import_module("importlib._bootstrap"), "_find_and_load")
 """The owner and the name of the function that loads a module."""
+SET_RUNNING_LOOP = (asyncio, "_set_running_loop")
+"""Those of the function that each event loop calls when it starts."""
 _TAKES_ARGUMENTS_AND_KEYWORDS = 3
 _POINTER = ctypes.c_void_p
+_C_FUNCTIONS = (
+    "Py_IncRef Py_DecRef PyCFunction_NewEx PyObject_Call PyType_Modified "
+    "PyEval_SetTrace PyObject_IsTrue PyThreadState_SetAsyncExc"
+)
 
 
 class _Definition(ctypes.Structure):
@@ -47,9 +55,9 @@ class _Function(ctypes.Structure):
     _fields_ = tuple((name, _POINTER) for name in ("definition", "self", "module", "weakrefs", "vectorcall"))
 
 
-_new_function = ctypes.PYFUNCTYPE(ctypes.py_object, _POINTER, _POINTER, _POINTER)(
-    ("PyCFunction_NewEx", ctypes.pythonapi)
-)
+def _new_function(fields: _Function) -> Any:
+    signature = ctypes.PYFUNCTYPE(ctypes.py_object, _POINTER, _POINTER, _POINTER)
+    return signature(("PyCFunction_NewEx", ctypes.pythonapi))(fields.definition, fields.self, fields.module)
 
 
 @cache
@@ -67,7 +75,7 @@ def redirected(function: BuiltinFunctionType, wrap: Wrap) -> Iterator[None]:
     if not has_known_size or fields[0].self != id(function.__self__):
         raise RuntimeError(f"this Python does not let a simulation replace {function.__name__}")
     real = _Function.from_buffer_copy(fields)
-    substitute = wrap(_new_function(real.definition, real.self, real.module))
+    substitute = wrap(_new_function(real))
     definition = ctypes.addressof(_calling_its_self(function.__name__))
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(substitute))
     try:
@@ -129,6 +137,24 @@ def class_method_replaced(owner: type, name: str, wrap: Wrap) -> Iterator[None]:
         yield
     finally:
         assign(real)
+
+
+def missing_names() -> list[str]:
+    """Return the private names that this file needs and this Python lacks. `hook_checks.py` tests behaviour."""
+    needed = (
+        (ctypes, "pythonapi"),
+        (getattr(ctypes, "pythonapi", None), _C_FUNCTIONS),
+        IMPORT_FUNCTION,
+        (sys, "_getframe _current_frames"),
+        (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task _unregister_task"),
+        (asyncio.Task, "_callbacks _fut_waiter _log_destroy_pending _log_traceback"),
+        (threading.Thread(name="unused"), "_daemonic"),
+        (threading.RLock(), "_is_owned _release_save"),
+        (threading.Condition(), "_is_owned _release_save _acquire_restore _waiters"),
+        (ThreadPoolExecutor(1, "unused"), " ".join(_POOL_STATE)),
+        (importlib.import_module("concurrent.futures.thread"), "_threads_queues"),
+    )
+    return [name for owner, names in needed for name in names.split() if not hasattr(owner, name)]
 
 
 # -- asyncio

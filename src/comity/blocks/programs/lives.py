@@ -15,6 +15,8 @@ from comity.blocks.programs.signals import Signals
 
 LIFE: ContextVar[Life] = ContextVar("comity_life")
 """Tasks and callbacks inherit their context, and so belong to the process that has created them."""
+RUNNER_TASKS: ContextVar[dict[asyncio.Task[Any], None]] = ContextVar("comity_runner_tasks")
+"""The tasks that a thread's `asyncio.run` cancels at its end."""
 
 
 @dataclass(eq=False)

@@ -8,12 +8,25 @@ import inspect
 import itertools
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 from comity.blocks.programs import hooks
 from comity.blocks.programs.loop import Loop
+
+
+def _is_async(work: Callable[[], Any]) -> bool:
+    """Recognize also `lambda: serve(...)`, whose arguments may be tied to the thread that creates them."""
+    while isinstance(work, partial):
+        work = work.func
+    if inspect.isfunction(work) and work.__name__ == "<lambda>":
+        first = next(step for step in dis.get_instructions(work) if step.opname.startswith("LOAD_"))
+        with suppress(ValueError):  # A variable has no value yet.
+            names = inspect.getclosurevars(work)
+            work = {**names.globals, **names.nonlocals}.get(str(first.argval), work)
+    return inspect.iscoroutinefunction(work) or inspect.iscoroutinefunction(type(work).__call__)
 
 
 def _returns_only_none(work: Callable[[], Any]) -> bool:
@@ -34,7 +47,7 @@ async def call(loop: Loop, work: Callable[[], Any]) -> Any:
     Only a call shows which of the two a plain function does. So it runs on a thread, and if it returns
     anything, it sees the running loop until it first blocks, as `lambda: asyncio.gather(...)` must.
     """
-    if inspect.iscoroutinefunction(work):
+    if _is_async(work):
         return await work()
     context, shown = copy_context(), None if _returns_only_none(work) else loop
     signals = loop.life.signals

@@ -47,8 +47,10 @@ class Strand:
         """That of the callbacks which give it a turn."""
         self.context.run(LIFE.set, life)
         self.is_done = False
-        self.last_steps: list[Callable[[], object]] = []
+        self.last_steps: dict[object, Callable[[], object]] = {}
         """What it does when it is killed, so that it holds up nobody."""
+        self.awaited: object = None
+        """The condition or queue for which it waits, or has waited last."""
         self._gate, self._back = closed_gate(), closed_gate()
         self._is_abandoned = False
 
@@ -82,7 +84,7 @@ class Strand:
 
     def _take_last_steps(self) -> None:
         while self.last_steps:
-            self.last_steps.pop()()
+            self.last_steps.popitem()[1]()
 
     # -- on the thread that has the baton
 

@@ -11,23 +11,34 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+from comity.blocks.programs.kept_threads import KEPT_THREADS, starting_modules
 from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.runners import replace_runners
+from comity.blocks.programs.strands import Strand
 from comity.blocks.programs.substitutes import Substitutes
 from comity.blocks.programs.thread_locks import Locks
+from comity.blocks.programs.transactions import watch_transactions
 
 _NUMBER = "_comity_number"
 _SHORTEST_SLEEP_S = 1e-6
 
 
 def replace_threads(substitutes: Substitutes, loop: Loop) -> None:
-    """Make `threading`, `queue` and `time.sleep` work in virtual time."""
+    """Make `threading`, `queue`, executors and `time.sleep` work in virtual time."""
     threads, locks = loop.threads, Locks(loop)
 
     def start(real: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
         if thread.ident is not None:
             real(thread)  # It raises the usual error.
         strand = threads.start(thread, loop.life, real)
-        strand.last_steps.append(partial(locks.free, strand))
+        strand.last_steps[locks] = partial(locks.free, strand)
+        if modules := starting_modules():
+            KEPT_THREADS.started(modules)
+            strand.last_steps[KEPT_THREADS] = partial(warn_if_kept, strand, modules)
+
+    def warn_if_kept(strand: Strand, modules: list[str]) -> None:
+        if warning := KEPT_THREADS.killed(strand.thread, strand.awaited, modules):
+            threads.warn(warning)
 
     def join(real: Callable[..., None], thread: threading.Thread, timeout: float | None = None) -> None:
         if thread in threads.strands and thread is not threading.current_thread():
@@ -42,6 +53,9 @@ def replace_threads(substitutes: Substitutes, loop: Loop) -> None:
         threads.wait(None, max(seconds, _SHORTEST_SLEEP_S))
 
     locks.install(substitutes)
+    loop.pools.install(substitutes)
+    replace_runners(substitutes, loop)
+    watch_transactions(substitutes, threads)
     substitutes.replace(threading.Thread, "start", start)
     substitutes.replace(threading.Thread, "join", join)
     substitutes.replace(time, "sleep", sleep)

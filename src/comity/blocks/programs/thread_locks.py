@@ -20,6 +20,7 @@ from comity.blocks.programs.strands import Strand, closed_gate
 from comity.blocks.programs.substitutes import Substitutes
 
 _LOCK, _REENTRANT_LOCK = type(threading.Lock()), type(threading.RLock())
+_GRACE_S = 0.1
 
 
 def _is_standard_library_calling() -> bool:
@@ -85,6 +86,12 @@ class Locks:
         self._takers[lock] = self._threads.current or self._loop.life
         return True
 
+    def _may_be_held_outside(self, lock: Any) -> bool:
+        """A thread outside the run may be logging, for example. Virtual time must not measure that."""
+        if threading.active_count() <= len(self._threads.strands) + 1:
+            return False
+        return lock not in self._takers or _is_standard_library_calling()
+
     def _warn(self, what: str, holder: Life) -> None:
         if holder is not self._loop.life and not _is_standard_library_calling():
             self._threads.warn_of_sharing(what, holder)
@@ -93,12 +100,13 @@ class Locks:
         waiter, strand = closed_gate(), self._threads.current
         withdraw, resume = hooks.enlist(condition, waiter)
         if strand is not None:
-            strand.last_steps.append(withdraw)  # Otherwise it would swallow a notification.
+            strand.awaited = condition
+            strand.last_steps[waiter] = withdraw  # Otherwise it would swallow a notification.
         try:
             return self._threads.wait(lambda: not waiter.locked(), timeout)
         finally:
             if strand is not None:
-                strand.last_steps.remove(withdraw)
+                del strand.last_steps[waiter]
             withdraw()
             resume()
 
@@ -124,5 +132,7 @@ class Locks:
     def _get(self, real: Callable[..., Any], items: Any, block: bool = True, timeout: Any = None) -> Any:
         if block and timeout is not None and timeout < 0:
             return real(items, block, timeout)  # It raises the usual error.
+        if (strand := self._threads.current) is not None:
+            strand.awaited = items
         self._threads.wait(lambda: not items.empty(), timeout if block else 0)
         return real(items, False)
