@@ -6,18 +6,20 @@ and an outer one returns only after the inner ones.
 
 from __future__ import annotations
 
-import asyncio
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from types import CodeType
 from typing import NoReturn, Protocol
 
 from comity.blocks.programs import hooks
+from comity.blocks.programs.callbacks import Callback
 from comity.blocks.programs.lives import Life
 from comity.units import SECOND_NS
 
 MAX_HELD_UP_NS = SECOND_NS
 """How long an inner call may hold up an outer one. More would be a pause that nobody asked for."""
+_FOLDER = str(Path(__file__).parent)
 
 
 class _Loop(Protocol):
@@ -41,9 +43,11 @@ class BlockedTasks:
 
     def block(self, is_over: Callable[[], bool]) -> None:
         """Run everything but the caller's tasks until `is_over()`."""
+        if not self.limits:
+            raise RuntimeError("the run is over, so this call cannot block")  # As in a finalizer.
         life = self._loop.life
         state, world = life.loop, life.loop.world
-        (is_running, deadline_ns), *outer = self.limits or [(bool, 0)]
+        (is_running, deadline_ns), *outer = self.limits
         give_up_ns = deadline_ns
 
         def is_blocked() -> bool:
@@ -56,24 +60,25 @@ class BlockedTasks:
             return is_blocked() and is_running() and world.now_ns < give_up_ns
 
         others, before = [each for each, _ in outer], life.behind_call
-        life.behind_call = behind = []
+        behind: list[Callback] = []
+        life.behind_call = behind
         try:
             with hooks.task_set_aside(state):
                 self._loop.run_while(is_needed, deadline_ns)
         finally:
             life.behind_call = before
             state.ready.extendleft(reversed(behind))
-        if life.is_over and self.limits:
-            hooks.unwind(self._caller, state.remains)
         if is_blocked():
-            self._give_up(life, is_running=is_running(), is_late=world.now_ns >= deadline_ns)
+            if is_running():
+                self._fail(life, is_late=world.now_ns >= deadline_ns)
+            life.end()  # The run is over, and a blocking call cannot be cancelled.
+        if life.is_over:
+            hooks.unwind(self._caller, state.remains)
 
-    def _give_up(self, life: Life, *, is_running: bool, is_late: bool) -> NoReturn:
-        if is_running and not is_late:
+    def _fail(self, life: Life, *, is_late: bool) -> None:
+        if not is_late:
             call = "a long blocking call in a coroutine, while a coroutine of another process is in one,"
             self._loop.refuse(call, "move it to a thread, as with `asyncio.to_thread`")
-        if is_running:
-            stack = "".join(traceback.format_stack(limit=12)[:-4])
-            what = f"a coroutine of process {life.machine.name} is still in a blocking call at the timeout"
-            life.loop.fail(TimeoutError(f"{what}, which stops all tasks of its process:\n{stack}"))
-        raise asyncio.CancelledError
+        stack = "".join(each for each in traceback.format_stack(limit=20) if _FOLDER not in each)
+        what = f"a coroutine of process {life.machine.name} is still in a blocking call at the timeout"
+        life.loop.fail(TimeoutError(f"{what}, which stops all tasks of its process:\n{stack}"))

@@ -140,7 +140,7 @@ def class_method_replaced(owner: type, name: str, wrap: Wrap) -> Iterator[None]:
 
 
 def missing_names() -> list[str]:
-    """Return the private names that this file needs and this Python lacks. `hook_checks.py` tests behaviour."""
+    """Return the private names that this file needs and this Python lacks."""
     needed = (
         (ctypes, "pythonapi"),
         (getattr(ctypes, "pythonapi", None), _C_FUNCTIONS),
@@ -149,7 +149,7 @@ def missing_names() -> list[str]:
         (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task _unregister_task"),
         (asyncio.Task, "_callbacks _fut_waiter _log_destroy_pending _log_traceback"),
         (threading.Thread(name="unused"), "_daemonic"),
-        (threading.RLock(), "_is_owned _release_save"),
+        (threading.RLock(), "_is_owned _release_save _at_fork_reinit"),
         (threading.Condition(), "_is_owned _release_save _acquire_restore _waiters"),
         (ThreadPoolExecutor(1, "unused"), " ".join(_POOL_STATE)),
         (importlib.import_module("concurrent.futures.thread"), "_threads_queues"),
@@ -274,11 +274,11 @@ def is_owned(lock: Any) -> bool:
 
 
 def release_for(lock: Any, thread: threading.Thread) -> None:
-    """Release a lock that `thread` took last, however often. Raises `RuntimeError` if it is free."""
+    """Release a lock that `thread` took last, however often. A free one may raise `RuntimeError`."""
     if not hasattr(lock, "_release_save"):
         lock.release()
-    elif lock._is_owned() or thread is not threading.current_thread():
-        lock._release_save()
+    elif f"owner={thread.ident} " in repr(lock):
+        lock._at_fork_reinit()  # The other methods work only on the owner's thread.
 
 
 def enlist(condition: Any, waiter: threading.Lock) -> tuple[Callable[[], None], Callable[[], None]]:
@@ -298,6 +298,14 @@ def enlist(condition: Any, waiter: threading.Lock) -> tuple[Callable[[], None], 
         condition._acquire_restore(state)
 
     return withdraw_waiter, resume
+
+
+def pass_on(condition: Any, waiter: threading.Lock) -> None:
+    """Withdraw the waiter of a killed thread. If it has been notified, notify the next one instead."""
+    if waiter in condition._waiters:
+        condition._waiters.remove(waiter)
+    elif condition._waiters:
+        condition._waiters.popleft().release()
 
 
 _POOL_STATE = ("_work_queue", "_idle_semaphore", "_threads", "_shutdown_lock")

@@ -56,7 +56,7 @@ def _keeper_of(target: object, modules: list[str]) -> str | None:
 
 
 class KeptThreads:
-    """Remembers such threads from run to run, as the modules do. It knows each by the code that started it."""
+    """Remembers such threads from run to run, as the modules do. It knows each by who started it."""
 
     def __init__(self) -> None:
         self._dead: dict[tuple[str, ...], str] = {}

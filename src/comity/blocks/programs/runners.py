@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
@@ -33,7 +34,13 @@ class _Runner:
                 errors.append(error)
 
         task = self._loop.create_task(main(), context=context)
-        self._loop.threads.wait(task.done)
+        if (signals := self._loop.threads.own_signals()) is not None:
+            signals.hand_to(None)  # The handlers belong where the coroutine runs.
+        try:
+            self._loop.threads.wait(task.done)
+        finally:
+            if signals is not None:
+                signals.hand_to(threading.current_thread())
         if errors:
             raise errors.pop()
         return task.result()
@@ -46,7 +53,7 @@ class _Runner:
 
 
 def replace_runners(substitutes: Substitutes, loop: Loop) -> None:
-    """Let threads call `asyncio.run`, and refuse other loops, which may have sockets and clocks of their own."""
+    """Let threads call `asyncio.run`, and refuse other loops, which may have real sockets and clocks."""
     runners: dict[asyncio.Runner, _Runner] = {}
 
     def on_threads(owner: object, name: str, substitute: Callable[..., Any]) -> None:

@@ -79,6 +79,7 @@ class Strand:
 
     def die(self) -> None:
         """End the thread, and run no more of the program's code."""
+        self.is_done = True
         self._take_last_steps()
         hooks.unwind(Strand._live.__code__, self.life.loop.remains)
 

@@ -76,15 +76,22 @@ class Locks:
     ) -> bool:
         if timeout != -1 and (timeout < 0 or not blocking):
             return real(lock, blocking, timeout)  # It raises the usual error.
-        if not real(lock, False):
-            if blocking and (taker := self._takers.get(lock)) is not None:
-                self._warn("a lock", taker.life if isinstance(taker, Strand) else taker)
-            timeout_s = (None if timeout == -1 else timeout) if blocking else 0
-            if not self._threads.wait(partial(_is_free, real, lock), timeout_s):
-                return False
-            real(lock)
+        timeout_s = (None if timeout == -1 else timeout) if blocking else 0
+        if not (real(lock, False) or self._contend(real, lock, timeout_s)):
+            return False
         self._takers[lock] = self._threads.current or self._loop.life
         return True
+
+    def _contend(self, real: Callable[..., bool], lock: Any, timeout_s: float | None) -> bool:
+        taker = self._takers.get(lock)
+        if timeout_s == 0:
+            if taker is self._threads.current:
+                return False  # That is how a `Condition` tests its lock. It is no polling.
+        elif self._may_be_held_outside(lock) and real(lock, True, _GRACE_S):
+            return True
+        elif taker is not None:
+            self._warn("a lock", taker.life if isinstance(taker, Strand) else taker)
+        return self._threads.wait(partial(_is_free, real, lock), timeout_s) and real(lock)
 
     def _may_be_held_outside(self, lock: Any) -> bool:
         """A thread outside the run may be logging, for example. Virtual time must not measure that."""
@@ -101,7 +108,7 @@ class Locks:
         withdraw, resume = hooks.enlist(condition, waiter)
         if strand is not None:
             strand.awaited = condition
-            strand.last_steps[waiter] = withdraw  # Otherwise it would swallow a notification.
+            strand.last_steps[waiter] = partial(hooks.pass_on, condition, waiter)
         try:
             return self._threads.wait(lambda: not waiter.locked(), timeout)
         finally:

@@ -38,5 +38,5 @@ def test_module_that_keeps_its_thread_is_named_in_the_first_run():
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_later_run_that_waits_for_the_dead_thread_says_so():
     run_plain(lambda: submit(keeps_thread=False))
-    with pytest.raises(TimeoutError, match="waited for .*test_kept_threads.JOBS has ended"):
+    with pytest.raises(TimeoutError, match=r"waited for .*test_kept_threads.JOBS has ended"):
         run_plain(lambda: submit(keeps_thread=False), timeout_s=2)

@@ -1,11 +1,12 @@
 """`asyncio.run` on a simulated thread."""
 
 import asyncio
+import signal
 import sys
 from contextlib import closing
 
 import pytest
-from tests.support.small_programs import run_plain
+from tests.support.small_programs import run, run_plain
 
 
 def test_run_returns_the_result_and_cancels_the_tasks_that_are_left():
@@ -29,6 +30,21 @@ def test_exit_reaches_the_caller():
         return "caught"
 
     assert run_plain(plain) == "caught"
+
+
+def test_signal_reaches_the_coroutine():
+    async def work():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, (stop := asyncio.Event()).set)
+        await stop.wait()
+        return "drained"
+
+    async def main(cluster):
+        process = cluster.start(lambda: asyncio.run(work()))
+        await asyncio.sleep(1)
+        process.terminate()
+        return await process
+
+    assert run(main) == "drained"
 
 
 def test_second_loop_is_refused():

@@ -5,6 +5,7 @@ import queue
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from itertools import pairwise
 
 import pytest
 from tests.support.small_programs import run, run_plain
@@ -114,5 +115,5 @@ def test_pause_stops_all_threads_of_one_process():
         await asyncio.sleep(3)
 
     run(main)
-    gaps = [max(b - a for a, b in zip(each, each[1:], strict=False)) for each in ticks.values()]
+    gaps = [max(b - a for a, b in pairwise(each)) for each in ticks.values()]
     assert gaps == pytest.approx([2.05, 0.1], abs=0.02)
