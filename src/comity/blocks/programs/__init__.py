@@ -1,1 +1,1 @@
-"""Runs an ordinary asyncio program in the virtual time of a `SimulatedCluster`; see README.md."""
+"""Runs an ordinary program, with its tasks and threads, in a `SimulatedCluster`; see README.md."""
