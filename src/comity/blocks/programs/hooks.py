@@ -357,6 +357,7 @@ class _Tripwire:
         self.frames: set[FrameType | None] = set()
         while innermost is not None and innermost.f_code is not last:
             self.frames.add(innermost)
+            innermost.f_trace_opcodes = True  # A handler may be on the line of the call.
             innermost = innermost.f_back
         self._last, self._trace, self._hook = innermost, sys.gettrace(), sys.unraisablehook
 

@@ -69,6 +69,20 @@ def test_kill_runs_no_handler_and_leaves_no_thread(ending):
     assert (ran, threading.active_count()) == ([], before)
 
 
+def test_kill_runs_no_handler_on_the_line_of_the_call(tmp_path):
+    def write():
+        with open(tmp_path / "file", "w") as file: file.write("unflushed"); time.sleep(9)  # noqa: E701, E702  # fmt: skip
+
+    async def main(cluster):
+        victim = cluster.start(write)
+        await asyncio.sleep(1)
+        victim.kill()
+        await asyncio.sleep(1)
+        return (tmp_path / "file").read_text()
+
+    assert run(main) == ""
+
+
 @pytest.fixture
 def pipe(monkeypatch):
     monkeypatch.setattr(strands, "STUCK_S", 0.3)
