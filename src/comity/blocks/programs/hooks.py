@@ -147,7 +147,7 @@ def missing_names() -> list[str]:
         IMPORT_FUNCTION,
         (sys, "_getframe _current_frames"),
         (asyncio, "_get_running_loop _set_running_loop _enter_task _leave_task _unregister_task"),
-        (asyncio.Task, "_callbacks _fut_waiter _log_destroy_pending _log_traceback"),
+        (asyncio.Task, "_callbacks _exception _fut_waiter _log_destroy_pending _log_traceback"),
         (threading.Thread(name="unused"), "_daemonic"),
         (threading.RLock(), "_is_owned _release_save _at_fork_reinit"),
         (threading.Condition(), "_is_owned _release_save _acquire_restore _waiters"),
