@@ -66,19 +66,14 @@ class Calls:
         """Inject faults, wait until new calls succeed, and kill the callers."""
         await cluster.inject_faults(FAULTS_S, kinds=KINDS)
         first_new = next(self._numbers)
-        await until(lambda: sum(number > first_new for number in self.replies) >= 4)
+        while sum(number > first_new for number in self.replies) < 4:  # The run's timeout bounds this.
+            await asyncio.sleep(0.25)
         for caller in callers:
             caller.kill()
 
     def _acknowledge(self, number, reply):
         self.replies[number] = reply
         self.counts["acknowledged"] += 1
-
-
-async def until(condition):
-    """Wait. The run's timeout ends a wait in vain."""
-    while not condition():
-        await asyncio.sleep(0.25)
 
 
 async def check_orders(cluster, calls, serve, *callers):
