@@ -208,6 +208,7 @@ def _run_seeds(item: pytest.Function) -> None:
         may_repeat=lambda error: "pytest-timeout" not in str(error),  # Its alarm rings only once.
         shrink_s=SHRINK_S if shrink_s is None else shrink_s,
         show_log=lambda seed, log: item.stash.__setitem__(_SEED_LOG, (seed, log)),
+        reads_output=any(name.startswith(("capsys", "capfd", "capteesys")) for name in item.fixturenames),
     ).run(range(1, count + 1) if seed is None else [seed], _chosen_faults(config))
 
 

@@ -7,10 +7,11 @@ import dis
 import inspect
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from types import CodeType
 from typing import Any
 
 from comity.blocks.programs import hooks
@@ -18,15 +19,35 @@ from comity.blocks.programs.loop import Loop
 
 
 def _is_async(work: Callable[[], Any]) -> bool:
-    """Recognize also `lambda: serve(...)`, whose arguments may be tied to the thread that creates them."""
+    """Recognize also `return serve(...)`, whose arguments may be tied to the thread that creates them."""
     while isinstance(work, partial):
         work = work.func
-    if inspect.isfunction(work) and work.__name__ == "<lambda>":
-        first = next(step for step in dis.get_instructions(work) if step.opname.startswith("LOAD_"))
-        with suppress(ValueError):  # A variable has no value yet.
-            names = inspect.getclosurevars(work)
-            work = {**names.globals, **names.nonlocals}.get(str(first.argval), work)
-    return inspect.iscoroutinefunction(work) or inspect.iscoroutinefunction(type(work).__call__)
+    if inspect.iscoroutinefunction(work) or inspect.iscoroutinefunction(type(work).__call__):
+        return True
+    if not (inspect.isfunction(work) or inspect.ismethod(work)):
+        return False
+    code, known = work.__code__, dict[str, object]()
+    with suppress(ValueError):  # A variable has no value yet.
+        names = inspect.getclosurevars(work)
+        known = {**names.globals, **names.nonlocals}
+    callees = {name for name, value in known.items() if inspect.iscoroutinefunction(value)}
+    callees |= {
+        it.co_name for it in code.co_consts if inspect.iscode(it) and it.co_flags & inspect.CO_COROUTINE
+    }
+    returned = set(_returned_calls(code))
+    return bool(returned) and returned <= callees
+
+
+def _returned_calls(code: CodeType) -> Iterator[str]:
+    """Yield the name of `f` for each `return f(...)`, and an empty one for any other `return`."""
+    first_names: dict[object, str] = {}
+    for step, after in itertools.pairwise(dis.get_instructions(code)):
+        start = step.positions and (step.positions.lineno, step.positions.col_offset)
+        if step.opname.startswith("LOAD_"):
+            first_names.setdefault(start, str(step.argval))
+        if after.opname in ("RETURN_VALUE", "RETURN_CONST"):
+            is_call = step.opname.startswith("CALL") and after.opname == "RETURN_VALUE"
+            yield first_names.get(start, "") if is_call else ""
 
 
 def _returns_only_none(work: Callable[[], Any]) -> bool:

@@ -1,6 +1,7 @@
 """`select.select`, `select.poll` and `selectors` for simulated sockets, in virtual time.
 
-A real descriptor, such as a pipe that wakes a server, is polled for real but without waiting.
+A real descriptor, such as a pipe that wakes a server, is polled for real but without waiting. Only a
+coroutine that watches nothing else, in a program without threads, waits for it in real time.
 """
 
 from __future__ import annotations
@@ -70,12 +71,17 @@ class Poll:
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
         """Wait for events, for `timeout` milliseconds."""
         timeout_s = None if timeout is None or timeout < 0 else timeout / 1000
-        return self.events() if self._table.loop.threads.wait(lambda: bool(self.events()), timeout_s) else []
+        return self.events() if self.wait(lambda: bool(self.events()), timeout_s) else []
+
+    def wait(self, is_ready: Callable[[], bool], timeout_s: float | None) -> bool:
+        """Block until `is_ready()`, and return False if the timeout comes first."""
+        threads = self._table.loop.threads
+        if not threads.strands and max(self._masks, default=STALE_NUMBER) < STALE_NUMBER:
+            return bool(self._real.poll(None if timeout_s is None else timeout_s * 1000))
+        return threads.wait(is_ready, timeout_s)
 
 
-def _select(
-    table: Descriptors, lists: Iterable[Iterable[Any]], timeout_s: float | None
-) -> tuple[list[Any], ...]:
+def _select(lists: Iterable[Iterable[Any]], timeout_s: float | None) -> tuple[list[Any], ...]:
     if timeout_s is not None and timeout_s < 0:
         raise ValueError("timeout must be non-negative")
     numbered = [[(file, number_of(file)) for file in files] for files in lists]
@@ -97,7 +103,7 @@ def _select(
 
     if any(events & select.POLLNVAL for _, events in poll.events()):
         raise os_error(errno.EBADF)
-    table.loop.threads.wait(lambda: any(ready()), timeout_s)
+    poll.wait(lambda: any(ready()), timeout_s)
     return ready()
 
 
@@ -105,12 +111,19 @@ def replace_polling(substitutes: Substitutes, table: Descriptors) -> None:
     """Replace `select` and `poll`, and make the selectors of epoll and kqueue use `poll`."""
 
     def choose(_: object, readers: Any, writers: Any, urgent: Any, timeout: float | None = None) -> Any:
-        return _select(table, (readers, writers, urgent), timeout)
+        return _select((readers, writers, urgent), timeout)
 
     def become_poll_selector(_: Callable[..., None], selector: Any) -> None:
         selector.__class__ = selectors.PollSelector
         selectors.PollSelector.__init__(selector)
 
+    def register(real: Callable[..., None], epoll: object, fd: Any, *args: Any, **kwargs: Any) -> None:
+        if number_of(fd) >= STALE_NUMBER:
+            table.loop.refuse("select.epoll", "use `selectors` or `select.poll`")
+        real(epoll, fd, *args, **kwargs)
+
+    if hasattr(select, "epoll"):
+        substitutes.replace(select.epoll, "register", register)
     substitutes.replace(select, "select", choose)
     substitutes.replace(select, "poll", lambda real: Poll(table, real()))
     for name in ("EpollSelector", "KqueueSelector"):

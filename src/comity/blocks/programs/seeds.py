@@ -92,6 +92,8 @@ class SeededTest:
     shrink_s: float = SHRINK_S
     """The real time after which no further run with fewer faults begins."""
     show_log: Callable[[int, str], None] | None = None
+    reads_output: bool = False
+    """Whether the test reads what it prints, so that further runs must print too."""
 
     def run(self, seeds: Iterable[int], only: Sequence[str] | None = None) -> None:
         """Raise the error of the first seed that fails, with a note that explains it.
@@ -130,7 +132,8 @@ class SeededTest:
         links.selection.only = only
         if first is not None:
             world.max_events = MAX_EVENTS_FACTOR * first.event_count
-        output = Output(lambda: cluster.now_s, lambda: links.traffic.is_frozen, is_quiet=first is not None)
+        is_quiet = first is not None and not self.reads_output
+        output = Output(lambda: cluster.now_s, lambda: links.traffic.is_frozen, is_quiet=is_quiet)
         with output.collected():
             try:
                 self.test(cluster)
@@ -178,6 +181,8 @@ class SeededTest:
             remark = f"It needs {count} of the seed's {total} injected faults, so the others are left out."
         else:
             remark = "It needs every injected fault."
+        if small.verdict != first.verdict:
+            remark += f"\nWith all of them, {first.verdict}"
         return small, [remark, SAME]
 
     def _shrink(self, first: _Outcome) -> tuple[_Outcome, bool]:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from comity.blocks.programs.descriptors import STALE_NUMBER, Descriptor, Descriptors
 from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.polling import number_of
-from comity.blocks.programs.sockets import Socket
+from comity.blocks.programs.sockets import RouteProbe, Socket
 
 T = TypeVar("T")
 
@@ -48,6 +48,8 @@ class SocketLoop(Loop):
     def _descriptor_of(self, call: str, sock: object) -> Descriptor:
         if not isinstance(sock, Socket):
             self.refuse(f"loop.{call} with a real socket", NO_REAL_SOCKETS)
+        if isinstance(sock, RouteProbe):
+            self.refuse(f"loop.{call} with UDP", "use TCP")
         return sock.descriptor
 
     # -- callbacks

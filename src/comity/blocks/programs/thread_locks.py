@@ -21,6 +21,8 @@ from comity.blocks.programs.substitutes import Substitutes
 
 _LOCK, _REENTRANT_LOCK = type(threading.Lock()), type(threading.RLock())
 _GRACE_S = 0.1
+_LONG_GRACE_S = 10.0
+"""For a program without threads, in which little else can explain a lock that is held."""
 
 
 def _is_standard_library_calling() -> bool:
@@ -87,17 +89,20 @@ class Locks:
         if timeout_s == 0:
             if taker is self._threads.current:
                 return False  # That is how a `Condition` tests its lock. It is no polling.
-        elif self._may_be_held_outside(lock) and real(lock, True, _GRACE_S):
+        elif (grace_s := self._grace_s(lock, timeout_s)) and real(lock, True, grace_s):
             return True
         elif taker is not None:
             self._warn("a lock", taker.life if isinstance(taker, Strand) else taker)
         return self._threads.wait(partial(_is_free, real, lock), timeout_s) and real(lock)
 
-    def _may_be_held_outside(self, lock: Any) -> bool:
-        """A thread outside the run may be logging, for example. Virtual time must not measure that."""
-        if threading.active_count() <= len(self._threads.strands) + 1:
-            return False
-        return lock not in self._takers or _is_standard_library_calling()
+    def _grace_s(self, lock: Any, timeout_s: float | None) -> float:
+        """Return how long to wait in real time for a thread outside the run, which may be logging."""
+        strands = self._threads.strands
+        if threading.active_count() <= len(strands) + 1:
+            return 0
+        if not strands and self._takers.get(lock) in (None, self._loop.life):
+            return min(timeout_s or _LONG_GRACE_S, _LONG_GRACE_S)
+        return _GRACE_S if lock not in self._takers or _is_standard_library_calling() else 0
 
     def _warn(self, what: str, holder: Life) -> None:
         if holder is not self._loop.life and not _is_standard_library_calling():

@@ -80,3 +80,23 @@ def test_error_fails_the_run_and_a_clean_exit_does_not():
     assert run_plain(sys.exit) is None
     with pytest.raises(ZeroDivisionError):
         run_plain(lambda: 1 / 0)
+
+
+@pytest.mark.parametrize("callee", ["outer", "inner"])
+def test_function_that_returns_a_coroutine_can_pass_it_objects_that_are_tied_to_a_thread(callee):
+    async def ask(database):
+        with closing(database):
+            return database.execute("SELECT 7").fetchone()
+
+    def outer():
+        database = sqlite3.connect(":memory:")
+        return ask(database=database)
+
+    def inner():
+        async def work():
+            return await ask(database)
+
+        database = sqlite3.connect(":memory:")
+        return work()
+
+    assert run_plain({"outer": outer, "inner": inner}[callee]) == (7,)

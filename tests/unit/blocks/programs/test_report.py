@@ -121,6 +121,28 @@ def test_failure_without_need_of_faults_keeps_only_the_manual_ones():
     assert "also fails without" in note
 
 
+def test_shrinking_that_changes_the_message_also_shows_the_first_one():
+    async def program(cluster):
+        await strike_sleeper(cluster)
+        raise AssertionError("killed" if starting("kill", cluster) else "never killed")
+
+    error, note = report_of(program)
+    assert str(error) == "never killed"
+    assert "With all of them, it raised AssertionError: killed\n" in note
+
+
+def test_further_runs_print_for_a_test_that_reads_its_output(pytester):
+    pytester.makepyfile("""
+        def test_prints(comity_simulation, capsys):
+            print("hello")
+            assert capsys.readouterr().out == "hello\\n"
+            assert "seed 2," not in repr(comity_simulation)
+    """)
+    output = pytester.runpytest("--disable-plugin-autoload", "-p", "comity.pytest_plugin").stdout.str()
+    assert "seed 2 failed" in output
+    assert "A second run of this seed was the same." in output
+
+
 def test_shrinking_that_runs_out_of_time_says_so():
     _, note = report_of(dies_twice, shrink_s=1e-9)
     assert re.search(r"ran out of time, with (\d+) of the seed's \1 ", note)

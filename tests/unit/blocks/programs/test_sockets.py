@@ -7,10 +7,12 @@ import select
 import selectors
 import socket
 import ssl
+import threading
 import time
 import warnings
 from contextlib import suppress
 
+import httpx
 import pytest
 
 from comity.blocks import SimulatedCluster
@@ -196,14 +198,51 @@ def test_udp_socket_tells_the_own_address_and_ipv6_is_missing():
     assert in_process(look)
 
 
+def test_tls_in_memory_works():
+    async def main(_):
+        outgoing = ssl.MemoryBIO()
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, False, "api")
+        with pytest.raises(ssl.SSLWantReadError):
+            client.do_handshake()
+        return outgoing.read(1)
+
+    assert run(main) == b"\x16"
+
+
+@pytest.mark.parametrize("way", ["select", "selector"])
+def test_coroutine_waits_in_real_time_for_a_socket_from_before_the_run(way):
+    async def main(cluster):
+        start_s = cluster.now_s
+        if way == "select":
+            ready = select.select([near], [], [], 30)[0]
+        else:
+            with selectors.DefaultSelector() as selector:
+                selector.register(near, selectors.EVENT_READ)
+                ready = selector.select(30)
+        return len(ready), cluster.now_s - start_s
+
+    near, far = socket.socketpair()
+    with near, far:
+        cluster = SimulatedCluster(1)
+        (answer := threading.Timer(0.5, far.send, [b"x"])).start()
+        result = cluster.run_async(main(cluster))
+        answer.join()
+    assert result == (1, 0)
+
+
+async def connect_by_udp():
+    await asyncio.get_running_loop().sock_connect(socket.socket(type=socket.SOCK_DGRAM), ("node1", 6379))
+
+
 REFUSED = {
     "UDP": lambda: socket.socket(type=socket.SOCK_DGRAM).bind(("", 53)),
     "Unix": lambda: socket.socket(socket.AF_UNIX),
     "TLS": lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(socket.socket(), server_hostname="x"),
-    "TLS in memory": lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).wrap_bio(
-        ssl.MemoryBIO(), ssl.MemoryBIO()
-    ),
+    "TLS of httpx": lambda: asyncio.run(httpx.AsyncClient(trust_env=False).get("https://node1:6379")),
+    "UDP on the loop": lambda: asyncio.run(connect_by_udp()),
 }
+if hasattr(select, "epoll"):
+    REFUSED["epoll"] = lambda: select.epoll().register(socket.socket())
 
 
 @pytest.mark.parametrize("kind", REFUSED)

@@ -109,3 +109,15 @@ def test_notified_thread_waits_for_the_notifier_to_release():
         return time.monotonic() - start_s
 
     assert run_plain(wait) == pytest.approx(5, abs=0.05)
+
+
+def test_coroutine_waits_in_real_time_for_a_thread_from_before_the_run():
+    async def main(cluster):
+        start_s = cluster.now_s
+        with lock:
+            return cluster.now_s - start_s
+
+    (lock := threading.Lock()).acquire()
+    (holder := threading.Timer(0.7, lock.release)).start()
+    assert run(main) == 0
+    holder.join()
