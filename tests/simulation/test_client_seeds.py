@@ -4,11 +4,13 @@ The checks use only what the programs were told, and what the keys contain at th
 """
 
 import asyncio
+import gc
 import inspect
 import itertools
 import random
 import threading
 import time
+import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -225,6 +227,17 @@ def test_faults_double_no_write_and_admit_no_second_holder(program, seeds, situa
             break
     print(f"{seed} seeds: {dict(reached)}")
     assert [each for each in situations if not reached[each]] == []
+
+
+def test_cluster_that_has_run_scripts_on_a_list_is_freed(monkeypatch):
+    monkeypatch.setitem(globals(), "FAULTS_S", 4)
+    run = OnThreads(1, Counter())
+    assert run.violations() == {}
+    cluster = weakref.ref(run.cluster._cluster)
+    del run
+    while gc.collect():
+        pass
+    assert cluster() is None
 
 
 def first_violations(program):

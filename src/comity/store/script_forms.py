@@ -43,7 +43,7 @@ UNCHANGED = (0,)
 """The predicted reply 0 to a write that has changed nothing, and so need not be replicated."""
 
 
-class Draft(msgspec.Struct, gc=False):
+class Draft(msgspec.Struct):
     """A key as the predictions of a script's commands see it."""
 
     content: Any
