@@ -200,6 +200,8 @@ class Descriptor:
             events |= select.POLLOUT
         if self._error is not None:
             events |= select.POLLERR | select.POLLHUP
+        elif self.endpoint is not None and self.endpoint.has_ended:
+            events |= select.POLLHUP | (select.POLLERR if self.endpoint.has_error else 0)
         return events
 
     def _connected(self, otherwise: int) -> Endpoint:

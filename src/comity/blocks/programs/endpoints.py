@@ -76,6 +76,16 @@ class Endpoint:
         """Whether `send` would return or fail, and not block."""
         return self._outgoing.untaken_bytes < KERNEL_BYTES or self._has_sent_eof or self._has_failed
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether neither direction carries anything more."""
+        return self._has_failed or (self._has_sent_eof and self._has_received_eof)
+
+    @property
+    def has_error(self) -> bool:
+        """Whether `take_error` has one."""
+        return bool(self._errno)
+
     def recv(self, most_bytes: int, *, peek: bool = False) -> bytes:
         """Return what has arrived, even before a reset, or no bytes at the end of the stream."""
         if self._unread:

@@ -198,6 +198,20 @@ def test_udp_socket_tells_the_own_address_and_ipv6_is_missing():
     assert in_process(look)
 
 
+def test_poll_reports_a_reset_without_being_asked():
+    def watch():
+        near, far = socket.socketpair()
+        (poll := select.poll()).register(near, 0)
+        far.close()
+        seen = [poll.poll(1000)]
+        near.send(b"x")
+        seen.append(poll.poll(1000))
+        near.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        return [[events for _, events in each] for each in (*seen, poll.poll(1000))]
+
+    assert in_process(watch) == [[], [select.POLLERR | select.POLLHUP], [select.POLLHUP]]
+
+
 def test_tls_in_memory_works():
     async def main(_):
         outgoing = ssl.MemoryBIO()
