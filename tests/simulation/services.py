@@ -287,7 +287,8 @@ async def with_rq(cluster, folder):
         while True:  # A worker quits when the store does not answer.
             with suppress(redis.RedisError):
                 rq.SimpleWorker(["default"], connection=connect(cluster.url(node))).work()
-            time.sleep(0.5)
+            with suppress(redis.RedisError, rq.exceptions.StopRequested):  # Its SIGTERM handler stays.
+                time.sleep(0.5)
 
     def produce():
         queue = rq.Queue(connection=connect(cluster.url(3)))
