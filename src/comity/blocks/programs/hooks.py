@@ -16,6 +16,7 @@ import copy
 import ctypes
 import gc
 import importlib
+import inspect
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -92,17 +93,21 @@ def _forward(*args: Any, **kwargs: Any) -> Any:
     return substitute(*args, **kwargs)
 
 
+async def _forward_awaiting(*args: Any, **kwargs: Any) -> Any:
+    substitute: Any = "the substitute"
+    return await substitute(*args, **kwargs)
+
+
 @contextmanager
 def code_replaced(function: FunctionType, wrap: Wrap) -> Iterator[None]:
     """Do as `redirected` for a function of Python that has no closure."""
     code = function.__code__
     real = FunctionType(code, function.__globals__, function.__name__, function.__defaults__)
     real.__kwdefaults__ = function.__kwdefaults__
-    constants = tuple(
-        wrap(real) if each == "the substitute" else each for each in _forward.__code__.co_consts
-    )
+    forward = (_forward_awaiting if inspect.iscoroutinefunction(function) else _forward).__code__
+    constants = tuple(wrap(real) if each == "the substitute" else each for each in forward.co_consts)
     try:
-        function.__code__ = _forward.__code__.replace(co_consts=constants, co_name=code.co_name)
+        function.__code__ = forward.replace(co_consts=constants, co_name=code.co_name)
         yield
     finally:
         function.__code__ = code

@@ -43,6 +43,8 @@ class Life:
         self.lag_ns = lag_ns
         """How late its timers fire. That orders processes by the seed, and keeps the order within each."""
         self.is_over = False
+        self.was_cut_short = False
+        """Whether it has ended in the middle of a task."""
         self.paused_until_ns = 0
         self.held: list[Callback] = []
         """The callbacks that have come due during a pause."""
@@ -99,7 +101,7 @@ class Life:
         """Run nothing of it again, and close what is open."""
         if self.is_over:
             return
-        self.is_over = True
+        self.is_over, self.was_cut_short = True, not all(task.done() for task in self.tasks)
         self.loop.remains += [task for task in self.tasks if not task.done()]
         self.loop.remains += [each for each in self.generators if getattr(each, "ag_frame", None)]
         self.held.clear()

@@ -85,6 +85,8 @@ async def call(loop: Loop, work: Callable[[], Any]) -> Any:
 
     result = await _on_thread(loop, main, "MainThread")
     if not inspect.isawaitable(result):
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(f"{result.__qualname__} is a generator, so a process would run none of its code")
         return result
     for variable, value in context.items():
         variable.set(value)

@@ -93,6 +93,15 @@ def replace_signals(substitutes: Substitutes, loop: Loop) -> None:
         """Libraries install their handlers only if they run on this one."""
         return (loop.threads.current and loop.life.signals.main_thread) or real()
 
+    def exit_at_once(_: object, status: int) -> None:
+        """The real one would end the tests, and with status 0 let them pass."""
+        life = loop.life
+        if status or life.machine.name == "main":
+            loop.fail(RuntimeError(f"process {life.machine.name} has called os._exit({status})"))
+        life.signals.on_fatal(signal.SIGKILL)
+        loop.threads.die()
+
+    substitutes.replace(os, "_exit", exit_at_once)
     substitutes.replace(threading, "main_thread", main_thread)
     for name in vars(_Calls):
         if not name.startswith("_"):

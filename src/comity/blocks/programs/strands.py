@@ -63,12 +63,24 @@ class Strand:
             run()
         except BaseException as error:  # noqa: BLE001
             if not (self.life.is_over or self._is_abandoned or isinstance(error, SystemExit)):
-                message = f"Exception in thread {self.thread.name} of process {self.life.machine.name}"
-                self.life.loop.default_exception_handler({"message": message, "exception": error})
+                self._report(error)
         finally:
             self.is_done = True
             vars(self.thread).pop("run", None)
             self._back.release()
+
+    def _report(self, error: BaseException) -> None:
+        """Log an uncaught error or fail the run, and tell the program's `threading.excepthook`."""
+        message = f"Exception in thread {self.thread.name} of process {self.life.machine.name}"
+        self.life.loop.default_exception_handler({"message": message, "exception": error})
+        hook = threading.excepthook
+        is_of_pytest = str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("_pytest")
+        if not (is_of_pytest or hook is threading.__excepthook__):
+            try:
+                hook(threading.ExceptHookArgs((type(error), error, error.__traceback__, self.thread)))
+            except BaseException as failure:  # noqa: BLE001
+                if not (self.life.is_over or self._is_abandoned or isinstance(failure, SystemExit)):
+                    self.life.loop.fail(failure)
 
     def park(self) -> None:
         """Hand the baton back, and wait for it. This does not return if the process is killed."""
@@ -145,4 +157,4 @@ class Strand:
         places = [f"{each.name} ({Path(each.filename).name}:{each.lineno})" for each in self.stack()]
         if len(places) > 5:
             places[3:-2] = ["..."]
-        return " > ".join(places) or "not yet running"
+        return " > ".join(places) or "not in the program's code"

@@ -45,6 +45,17 @@ def _is_free(acquire: Callable[..., bool], lock: Any) -> bool:
     return True
 
 
+def _current_acquire(condition: threading.Condition) -> Any:
+    """A condition stores its lock's method, which is the real one if the condition is older than the run."""
+    stored = vars(condition)["acquire"]
+    lock = getattr(stored, "__self__", None)
+    return lock.acquire if isinstance(lock, (_LOCK, _REENTRANT_LOCK)) else stored
+
+
+def _store_acquire(condition: threading.Condition, method: object) -> None:
+    vars(condition)["acquire"] = method
+
+
 class Locks:
     """Knows who took each lock last. A release goes unnoticed, because programs store that method."""
 
@@ -59,6 +70,8 @@ class Locks:
             substitutes.replace(kind, "acquire", self._acquire)
             substitutes.replace(kind, "__enter__", self._acquire)
         substitutes.replace(threading.Condition, "wait", self._wait)
+        threading.Condition.acquire = property(_current_acquire, _store_acquire)  # type: ignore[assignment,method-assign]
+        substitutes.callback(delattr, threading.Condition, "acquire")
         substitutes.replace(threading.Semaphore, "__enter__", self._enter_semaphore)
         substitutes.replace(threading.Semaphore, "__exit__", self._leave_semaphore)
         substitutes.replace(queue.SimpleQueue, "get", self._get)
@@ -73,6 +86,13 @@ class Locks:
                 with suppress(ValueError):
                     semaphore.release(count)
 
+    def _free_of_tasks(self, life: Life) -> None:
+        """Do as `free` for killed coroutines. A reentrant lock stays, as those of all processes share it."""
+        if life.was_cut_short:
+            for lock in [lock for lock, taker in self._takers.items() if taker is life]:
+                if isinstance(lock, _LOCK) and lock.locked():
+                    lock.release()
+
     def _acquire(
         self, real: Callable[..., bool], lock: Any, blocking: bool = True, timeout: float = -1
     ) -> bool:
@@ -81,7 +101,9 @@ class Locks:
         timeout_s = (None if timeout == -1 else timeout) if blocking else 0
         if not (real(lock, False) or self._contend(real, lock, timeout_s)):
             return False
-        self._takers[lock] = self._threads.current or self._loop.life
+        taker = self._takers[lock] = self._threads.current or self._loop.life
+        if isinstance(taker, Life) and self not in taker.endings and not taker.is_over:
+            taker.endings[self] = partial(self._free_of_tasks, taker)
         return True
 
     def _contend(self, real: Callable[..., bool], lock: Any, timeout_s: float | None) -> bool:

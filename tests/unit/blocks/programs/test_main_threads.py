@@ -100,3 +100,15 @@ def test_function_that_returns_a_coroutine_can_pass_it_objects_that_are_tied_to_
         return work()
 
     assert run_plain({"outer": outer, "inner": inner}[callee]) == (7,)
+
+
+def test_generator_function_is_refused_because_none_of_it_would_run():
+    def plain():
+        yield
+
+    async def asynchronous():
+        yield
+
+    for work in (plain, asynchronous):
+        with pytest.raises(TypeError, match="is a generator"):
+            run_plain(work)

@@ -10,6 +10,7 @@ import time
 
 import pytest
 import uvicorn
+from tests.support import small_programs
 
 from comity.blocks import SimulatedCluster
 
@@ -304,3 +305,25 @@ def test_handler_that_exits_ends_a_plain_function(has_returned):
         assert not process.is_running
 
     run(main)
+
+
+@pytest.mark.parametrize("is_on_thread", [True, False])
+def test_os_exit_ends_only_its_process_and_fails_the_run_unless_the_status_is_zero(is_on_thread):
+    ran = []
+
+    def leave(status):
+        try:
+            os._exit(status)
+        finally:
+            ran.append("finally")
+
+    async def leave_in_task(status):
+        leave(status)
+
+    async def main(cluster, status):
+        await cluster.start(leave if is_on_thread else leave_in_task, status)
+        return ran
+
+    with pytest.raises(RuntimeError, match=r"has called os._exit\(3\)"):
+        small_programs.run(lambda cluster: main(cluster, 3))
+    assert small_programs.run(lambda cluster: main(cluster, 0)) == []

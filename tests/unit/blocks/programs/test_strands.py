@@ -136,3 +136,10 @@ def test_endless_loop_fails_the_run(pipe, monkeypatch):
     with pytest.raises(RuntimeError, match=r"(?s)never blocks.*in spin"):
         run_plain(spin)
     threads[0].join()
+
+
+def test_programs_excepthook_sees_the_error_of_a_thread(monkeypatch):
+    seen = []
+    monkeypatch.setattr(threading, "excepthook", lambda it: seen.append((it.exc_type, it.thread.name)))
+    run_plain(lambda: threading.Thread(target=int, args=("x",), name="parser").start())
+    assert seen == [(ValueError, "parser")]

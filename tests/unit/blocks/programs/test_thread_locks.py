@@ -121,3 +121,38 @@ def test_coroutine_waits_in_real_time_for_a_thread_from_before_the_run():
     (holder := threading.Timer(0.7, lock.release)).start()
     assert run(main) == 0
     holder.join()
+
+
+def test_kill_frees_the_lock_that_a_coroutine_holds():
+    lock = threading.Lock()
+
+    async def hold():
+        with lock:
+            time.sleep(0.5)
+            await asyncio.sleep(5)
+        return "done"
+
+    async def main(cluster):
+        process = cluster.start(hold)
+        for delay_s in (0.2, 1):  # In the blocking call, and then at the await.
+            await asyncio.sleep(delay_s)
+            process.restart()
+        return await process
+
+    assert run(main) == "done"
+
+
+def test_condition_from_before_the_run_is_acquired_in_virtual_time():
+    condition = threading.Condition()
+
+    def hold():
+        condition.acquire()
+        time.sleep(10)
+        condition.release()
+
+    async def main(_):
+        await asyncio.gather(asyncio.to_thread(hold), asyncio.to_thread(hold))
+        return time.monotonic()
+
+    assert run(main) == pytest.approx(20, abs=1)
+    assert "acquire" not in vars(threading.Condition)

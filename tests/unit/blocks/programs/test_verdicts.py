@@ -8,7 +8,9 @@ from asyncio import all_tasks
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
+import anyio
 import pytest
+from tests.support import small_programs
 
 from comity.blocks import SimulatedCluster
 
@@ -252,3 +254,36 @@ def test_task_that_bypasses_the_loop_belongs_to_its_process():
 
     with pytest.raises(AssertionError, match="two holders"):
         run(main)
+
+
+def fail_late(*_):
+    time.sleep(2)
+    raise AssertionError("late")
+
+
+def test_assertion_fails_the_run_on_a_thread_of_anyio_whose_task_was_cancelled():
+    async def main(_):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(anyio.to_thread.run_sync(fail_late), 1)
+        await asyncio.sleep(5)
+
+    with pytest.raises(AssertionError, match="late"):
+        small_programs.run(main)
+
+
+@pytest.mark.filterwarnings("error")
+def test_assertion_on_a_thread_of_anyio_can_be_caught():
+    async def main(_):
+        with pytest.raises(AssertionError, match="late"):
+            await anyio.to_thread.run_sync(fail_late)
+
+    small_programs.run(main)
+
+
+def test_assertion_fails_the_run_in_a_callback_of_an_executors_future():
+    def work():
+        with ThreadPoolExecutor() as pool:
+            pool.submit(time.sleep, 1).add_done_callback(fail_late)
+
+    with pytest.raises(AssertionError, match="late"):
+        small_programs.run_plain(work)
