@@ -128,6 +128,24 @@ def used_blocks():
     return sys.getallocatedblocks()
 
 
+def test_job_that_a_killed_pool_never_ran_keeps_no_cluster():
+    def overfill():
+        with ThreadPoolExecutor(1) as pool:
+            for _ in range(2):
+                pool.submit(time.sleep, 100)
+
+    async def main(cluster):
+        process = cluster.start(overfill)
+        await asyncio.sleep(1)
+        process.kill()
+
+    cluster = SimulatedCluster(1)
+    cluster.run_async(main(cluster))
+    cluster = weakref.ref(cluster._cluster)
+    used_blocks()
+    assert cluster() is None
+
+
 @pytest.mark.parametrize(
     "seeds",
     [pytest.param(range(1, 11), id="few"), pytest.param(range(1, 1001), id="many", marks=pytest.mark.soak)],

@@ -323,6 +323,11 @@ def without_threads(pool: ThreadPoolExecutor) -> ThreadPoolExecutor:
     return twin
 
 
+def forget_worker(thread: threading.Thread) -> None:
+    """Drop a thread from the table of all pools' workers, which would keep its jobs, and join it at exit."""
+    importlib.import_module("concurrent.futures.thread")._threads_queues.pop(thread, None)
+
+
 @cache
 def anyio_classes() -> tuple[Any, Any]:
     """Return the classes of anyio's global pool and of its variables. Either is None if it does not exist."""
@@ -400,7 +405,6 @@ def unwind_later(thread: threading.Thread, last: CodeType) -> None:
             never_destroy(kept)
             unwind(last, kept)
 
-    importlib.import_module("concurrent.futures.thread")._threads_queues.pop(thread, None)
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident or 0), ctypes.py_object(Abandoned))
 
 

@@ -38,7 +38,7 @@ class _Maker:
     def __init__(self, table: Descriptors) -> None:
         self._table = table
 
-    def new(self, real: Callable[..., Any], kind: type[socket.socket], *args: Any, **kwargs: Any) -> Any:
+    def new(self, real: Callable[..., Any], kind: Any, *args: Any, **kwargs: Any) -> Any:
         is_udp = (args[1] if len(args) > 1 else kwargs.get("type")) == socket.SOCK_DGRAM
         return real(_simulated(kind, RouteProbe if is_udp else Socket))
 
