@@ -111,6 +111,16 @@ ENDINGS = {
 }
 
 
+@pytest.fixture
+def ctrl_c_raises():
+    """A background job ignores SIGINT, and an earlier test may have left a command's handler."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ctrl_c_raises")
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_nothing_stays_replaced_after_a_run(ending):
     during = {}
