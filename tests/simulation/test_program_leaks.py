@@ -146,6 +146,18 @@ def test_job_that_a_killed_pool_never_ran_keeps_no_cluster():
     assert cluster() is None
 
 
+def test_client_that_the_loop_still_refers_to_keeps_no_cluster():
+    async def use_client(url):
+        await (client := AsyncClient.from_url(url)).ping()
+        asyncio.get_running_loop().kept_by_the_program = client
+
+    cluster = SimulatedCluster(1)
+    cluster.run_async(use_client(cluster.url()))
+    cluster = weakref.ref(cluster._cluster)
+    used_blocks()
+    assert cluster() is None
+
+
 @pytest.mark.parametrize(
     "seeds",
     [pytest.param(range(1, 11), id="few"), pytest.param(range(1, 1001), id="many", marks=pytest.mark.soak)],

@@ -120,6 +120,13 @@ def _discard(task: asyncio.Task[float]) -> None:
         cast("Coroutine[Any, Any, float]", task.get_coro()).close()
 
 
+def when_freed(owner: object, hook: Callable[[], None]) -> Callable[[], object]:
+    """Call `hook` once `owner` is freed, but not when the program exits. Return what undoes this."""
+    finalizer = weakref.finalize(owner, hook)
+    finalizer.atexit = False
+    return finalizer.detach
+
+
 class _Schedule:
     """The refreshes on one event loop. Between two of them, it does not keep the refresher alive."""
 
@@ -131,8 +138,7 @@ class _Schedule:
         self._timer: asyncio.TimerHandle | None = None
         self._earliest_s = 0.0
         self._request = refresher.members.refresh_requested = _Request(self._hurry)
-        self._finalizer = weakref.finalize(refresher, self._stop_from_any_thread)
-        self._finalizer.atexit = False
+        self._forget_refresher = when_freed(refresher, self._stop_from_any_thread)
         self.task: asyncio.Task[float] | None = None
         """The refresh in progress."""
         self._begin()
@@ -140,7 +146,7 @@ class _Schedule:
     def stop(self) -> None:
         """Cancel the refresh or its timer, and close the connections."""
         self.is_stopped = True
-        self._finalizer.detach()
+        self._forget_refresher()
         for pending in (self._timer, self.task):
             if pending is not None:
                 with suppress(RuntimeError):  # The loop is closed.

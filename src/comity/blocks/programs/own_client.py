@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.substitutes import Substitutes
-from comity.client import adapter, runtimes
+from comity.client import adapter, async_discovery, runtimes
 
 
 def adapt_own_client(substitutes: Substitutes, loop: Loop) -> None:
@@ -17,3 +18,10 @@ def adapt_own_client(substitutes: Substitutes, loop: Loop) -> None:
     substitutes.replace(runtimes.Runtime, "process_name", lambda *_: loop.life.machine.name)
     # At the interpreter's exit, an election of a killed process would resign through real sockets.
     substitutes.replace(runtimes, "at_exit", lambda *_: lambda: None)
+
+    def until_the_run_ends(real: Callable[..., Callable[[], object]], *args: object) -> Callable[[], object]:
+        """The hook keeps the loop, which can keep a killed process's client, so it would never be called."""
+        substitutes.callback(undo := real(*args))
+        return undo
+
+    substitutes.replace(async_discovery, "when_freed", until_the_run_ends)
