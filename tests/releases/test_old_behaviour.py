@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.releases.behaviour.corrections import CORRECTED, problems
+from tests.releases.behaviour.corrections import CORRECTED, problems, reseeded
 from tests.releases.behaviour.selection import Selection
 from tests.releases.old_sources import LAST, files_of
 from tests.releases.surface.python_names import listed_in
@@ -30,7 +30,7 @@ def reduced_tests(tmp_path_factory):
     emptied = {path for path in tests if not selection.tests_in(path)}
     for path in selection.sources.keys() - emptied:
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
-        (directory / path).write_text(selection.sources[path])
+        (directory / path).write_text(reseeded(path, selection.sources[path]))
     (directory / "tests/__init__.py").touch()  # Today's helpers must not fill in.
     (directory / "pyproject.toml").write_bytes(files["pyproject.toml"])
     shutil.copy(Path(__file__).parent / "behaviour/plugin.py", directory / "tests/conftest.py")

@@ -6,6 +6,25 @@ CORRECTED: dict[str, str] = {}
 Nothing else belongs here: a better design or a new limit is no correction. The next release empties the list.
 """
 
+RESEEDED = {
+    "tests/unit/blocks/programs/test_processes.py": (
+        "SimulatedCluster(seed=3) for",
+        "SimulatedCluster(seed=5) for",
+    ),
+}
+"""A file -> the text that names a seed, and its replacement. Only for a test that needs its seed to draw
+certain faults, which differ between releases. All its assertions still run. A release empties this too.
+"""
+
+
+def reseeded(path, source):
+    """Return a test file of the last release, with the seed of `RESEEDED`."""
+    if path not in RESEEDED:
+        return source
+    old, new = RESEEDED[path]
+    assert source.count(old) == 1, f"{path} does not have {old!r} once. Remove it from RESEEDED."
+    return source.replace(old, new)
+
 
 def problems(failures, corrected):
     """The failures (ID -> report) that no correction explains, and the corrections that explain none."""
