@@ -14,7 +14,7 @@ import typer
 from comity.cli.errors import execute_or_exit
 from comity.cli.options import AsJson, Url
 from comity.cli.value_options import duration_option
-from comity.node.runtime.shut_out import is_shut_out
+from comity.keyspaces.shut_out import is_shut_out
 from comity.observe.absence import AWAY
 from comity.observe.cluster_view import ClusterView, NodeView, decode_cluster
 

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from comity.node.runtime.shut_out import reported_quorum_loss
+from comity.keyspaces.shut_out import reported_quorum_loss
 from comity.observe.status import Status, decode_status
 
 HEAD_START_S = 0.25

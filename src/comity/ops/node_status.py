@@ -12,7 +12,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from comity.formats.keyspace_names import keyspace_of_group
-from comity.node.runtime.shut_out import reported_quorum_loss
+from comity.keyspaces.shut_out import reported_quorum_loss
 from comity.observe.cluster_view import decode_cluster
 from comity.observe.group_status import GroupStatus
 from comity.observe.status import Addresses, Status, decode_status

@@ -21,6 +21,7 @@ from comity.formats.versions import (
     Formats,
 )
 from comity.keyspaces.gateways import INCARNATIONS_PER_DIRECTORY
+from comity.keyspaces.shut_out import names_lost_state
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
@@ -28,7 +29,6 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
-from comity.node.runtime.shut_out import names_lost_state
 from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Codec, Contradiction, Member, NodeId

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from comity.keyspaces.shut_out import names_lost_state
 from comity.node.groups.peers import Peers
-from comity.node.runtime.shut_out import names_lost_state
 from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence
 from comity.units import SECOND_NS
 

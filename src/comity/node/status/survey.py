@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from comity.keyspaces.shut_out import is_shut_out, names_lost_state, reported_quorum_loss
 from comity.node.runtime.alert_rules import AlertInput
 from comity.node.runtime.messages.core import NodeSample, sample_in
-from comity.node.runtime.shut_out import is_shut_out, names_lost_state, reported_quorum_loss
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, WITHOUT_DATA, Absence
 from comity.observe.cluster_view import ClusterView, decode_cluster
 from comity.observe.status import Status, decode_status

@@ -10,7 +10,7 @@ from typing import Any
 import redis
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.node.runtime.shut_out import names_lost_state
+from comity.keyspaces.shut_out import names_lost_state
 from comity.observe.deadline import ProgressDeadline
 from comity.observe.status import Status
 from comity.ops import admin_http

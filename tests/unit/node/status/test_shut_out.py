@@ -6,8 +6,8 @@ from tests.support.restored_machines import OK, Machines
 from tests.support.verdicts import dashboard_verdict, reports_of
 
 from comity.cli.top import _node_rows
+from comity.keyspaces.shut_out import reported_quorum_loss
 from comity.node.runtime.errors import rejection_of
-from comity.node.runtime.shut_out import reported_quorum_loss
 from comity.node.status.cluster import STATUS_TTL_NS
 from comity.node.status.survey import Report
 from comity.node.status.verdict import DEGRADED, UNAVAILABLE, judge
