@@ -183,12 +183,12 @@ def test_proxied_read_ends_when_nobody_waits_for_it(cluster, leaver):
 
 
 @pytest.mark.slow
-def test_other_clients_write_during_a_long_part_of_an_mget(cluster):
+def test_other_clients_write_during_a_long_part_of_a_weak_mget(cluster):
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k"), within_ms=3000) == OK
     value = b"v" * (4 << 20)
     assert cluster.call(1, ("MSET", "k:small", "s", "large", value), within_ms=500) == OK
     cluster.run(50)
-    connection = send(cluster, ("MGET", "large", "k:small"))
+    connection = send(cluster, ("COMITY.AT", "eventual", "MGET", "large", "k:small"))
     assert cluster.call(1, ("DEL", "large")) == b":1\r\n"
     assert not cluster.received(1, connection)
     cluster.finish_read()

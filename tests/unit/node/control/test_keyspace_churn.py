@@ -42,6 +42,12 @@ COMMANDS: list[tuple[str | int, ...]] = [
 ]
 
 
+def has_transaction_records(host) -> bool:
+    return any(
+        each.machine.context.txns.has_pending for each in host.router.replicas.values() if each.has_log
+    )
+
+
 class Churn:
     """One randomized run."""
 
@@ -112,6 +118,9 @@ class Churn:
         cluster.cut.clear()
         self.repair()
         cluster.run(6000)
+        for _ in range(10):  # A source stays until the record of an interrupted cross-shard DEL has gone.
+            if any(has_transaction_records(host) for host in cluster.hosts.values()):
+                cluster.run(3000)
         assert len({host.metadata_group.catalogue.version for host in cluster.hosts.values()}) == 1
         catalogue = cluster.hosts[1].metadata_group.catalogue
         assert not catalogue.migrations
