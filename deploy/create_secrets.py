@@ -200,7 +200,7 @@ def main() -> None:
         is_new = not (authority.path / "ca.crt").exists()
         authority.create_missing(options.node)
         if is_new and options.platform == "compose":
-            # If the backup does not start, `up --wait` fails, and nobody gets as far as --installed.
+            # If the backup does not start, `up --wait` fails, so the step with --installed never runs.
             replace_file(authority.path / EXPECT_BACKUP_FILE, b"\n")
         if options.installed is not None:
             authority.set_installed(options.installed)

@@ -1,6 +1,6 @@
 """A blocking call in a coroutine, which stops the tasks of its own process and nothing else.
 
-All tasks share one real thread, so the loop goes on inside the call. Calls of several processes can nest,
+All tasks share one real thread, so the loop runs inside the call. Calls of several processes can nest,
 and an outer one returns only after the inner ones.
 """
 
@@ -18,7 +18,7 @@ from comity.blocks.programs.lives import Life
 from comity.units import SECOND_NS
 
 MAX_HELD_UP_NS = SECOND_NS
-"""How long an inner call may hold up an outer one. More would be a pause that nobody asked for."""
+"""How long an inner call may hold up an outer one. More would be an unrequested pause."""
 _FOLDER = str(Path(__file__).parent)
 
 

@@ -1,7 +1,7 @@
 """Notices a module that counts on a thread which has ended with its process.
 
 A module that starts its thread on first use does not start it again, in a restarted process or a later seed.
-Nothing can reset a module from outside, so the user is told.
+Nothing can reset a module from outside, so the user gets a warning.
 """
 
 from __future__ import annotations

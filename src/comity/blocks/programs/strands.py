@@ -16,9 +16,9 @@ from comity.blocks.programs import hooks
 from comity.blocks.programs.lives import LIFE, Life
 
 STUCK_S = 3.0
-"""A thread that keeps the baton for so many real seconds without computing waits for something real."""
+"""A thread that keeps the baton for this many real seconds without computing waits for something real."""
 SPINNING_S = 120.0
-"""A thread that computes for so many seconds without blocking probably waits for another in a loop."""
+"""A thread that computes for this many seconds without blocking probably waits for another in a loop."""
 _IDLE_S = 0.005
 _HIDDEN = (str(Path(__file__).parent), threading.__file__)
 _take = type(threading.Lock()).acquire
@@ -26,7 +26,7 @@ _take = type(threading.Lock()).acquire
 
 
 def closed_gate() -> threading.Lock:
-    """Return a lock that is held, by nobody in particular."""
+    """Return a lock that is already held."""
     gate = threading.Lock()
     _take(gate)
     return gate
@@ -48,7 +48,7 @@ class Strand:
         self.context.run(LIFE.set, life)
         self.is_done = False
         self.last_steps: dict[object, Callable[[], object]] = {}
-        """What it does when it is killed, so that it holds up nobody."""
+        """What it does when it is killed, so that it blocks no other thread."""
         self.awaited: object = None
         """The condition or queue for which it waits, or has waited last."""
         self._gate, self._back = closed_gate(), closed_gate()

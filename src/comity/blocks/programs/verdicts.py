@@ -1,4 +1,4 @@
-"""Keeps a failed assertion from vanishing in a future that nobody reads."""
+"""Keeps a failed assertion from vanishing in a future that is never read."""
 
 from __future__ import annotations
 
