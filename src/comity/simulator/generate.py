@@ -93,6 +93,7 @@ def case_of(
         faults=faults,
         clients=clients,
         operations=operations,
+        is_strict=not trial.source,
     )
 
 
@@ -141,7 +142,7 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if workload := workload_for(mutant):
-        return msgspec.structs.replace(workload.mutant_case(seed, mutant), mutant=mutant.name)
+        return msgspec.structs.replace(workload.mutant_case(seed, mutant), mutant=mutant.name, is_strict=True)
     case = case_of(
         seed,
         nodes=mutant.nodes,

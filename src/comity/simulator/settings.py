@@ -450,6 +450,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     combined: Combined | None = None
     logs: str = ""
     rewind: Rewind | None = None
+    is_strict: bool = False
+    """Whether the checks apply that only comity's own modes must pass. Their generators set it."""
     format: int = FORMAT
 
     @property

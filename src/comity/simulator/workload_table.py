@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
+
+from msgspec import structs
 
 from comity.keyspaces.catalogue import ENGINE
 from comity.simulator.attachments.plan import attachment_case, fewer_owners
@@ -291,7 +293,19 @@ _TABLE = (
         reductions=("faults", fewer_actions),
     ),
 )
-WORKLOADS = {workload.name: workload for workload in _TABLE}
+
+
+def _strict(workload: Workload) -> Workload:
+    """Return a workload whose cases have `is_strict` set, unless they test an external protocol."""
+
+    def case(seed: int, asked: Parameters) -> Case:
+        made = workload.case(seed, asked)
+        return structs.replace(made, is_strict=not made.source)
+
+    return replace(workload, case=case)
+
+
+WORKLOADS = {workload.name: _strict(workload) for workload in _TABLE}
 """The workloads by name, in the order in which a seed runs them."""
 OPTIONS = (
     *("load", "crowd", "bystanders", "lookalikes", "queues", "logs", "messages"),
