@@ -117,4 +117,6 @@ def _return_far_behind(node, others):
     last = max(until("a status", partial(log_of, each), PATIENCE_S)["last"] for each in others)
     until("the others have dropped the entries", has_outrun_the_log, PATIENCE_S, pause_s=0.3)
     node.start()
+    # A leader also reports that a node is catching up while that node is still down.
+    until("the node answers", node.status, PATIENCE_S)
     until("the snapshot begins", lambda: any(log_of(each).get("catching_up") for each in others), PATIENCE_S)

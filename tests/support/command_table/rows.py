@@ -211,7 +211,14 @@ def attach(scene):
         options = "--replication", "engine", "--option", f"url={scene.backend}", "--url", url, "--wait"
         scene.works("keyspace", "create", name, *options)
         call(other, "SET", f"{name}:1", "stored")
-    if scene.works_or_advises("keyspace", "attach", name, scene.backend) is not None:
+
+    def attempt():  # The keyspace is created first, which can outlast the deadline even on healthy nodes.
+        done = scene.run("keyspace", "attach", name, scene.backend)
+        return "not in effect on every node yet; repeat the command" not in done.stderr and done
+
+    if (done := until("the keyspace's creation", attempt, PATIENCE_S, pause_s=0.5)).returncode:
+        scene.check_advice(done)
+    else:
         assert scene.call("GET", f"{name}:1") == b"stored"
 
 
