@@ -23,6 +23,8 @@ PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
 PYTEST = $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 10 --cpu-times 15
 SLOW = $(PYTEST) $(ARGS) -m "slow and not soak"
 UNITS := tests/unit tests/papers tests/scenarios
+# These unit tests never wait in real time, so they pass however little CPU time they get.
+VIRTUAL_UNITS := tests/unit/node tests/unit/protocols tests/unit/replica tests/papers tests/scenarios
 SIMULATIONS := tests/simulation tests/conformance tests/deployments
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
@@ -30,7 +32,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install test-image lint format docs docs-serve docs-generate mutants reach guards compatibility evidence evidence-raft figures proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-stalls test-unit test-unit-sample test-virtual-sample test-simulation test-mutants test-mutant-sample test-processes-1 test-processes-2 test-install test-image lint format docs docs-serve docs-generate mutants reach guards compatibility evidence evidence-raft figures proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -111,9 +113,12 @@ test-processes-1: setup
 test-processes-2: setup
 	$(SLOW) tests/attacks tests/chaos tests/image tests/power_cuts tests/releases tests/soak
 
-# A plain `.ci/run` uses these two, which leave out most mutants.
+# A plain `.ci/run` uses these three, which leave out most mutants.
 test-unit-sample: setup
-	$(PYTEST) -m "slow and not soak and not all_mutants" $(UNITS)
+	$(PYTEST) -m "slow and not soak and not all_mutants" tests/unit $(addprefix --ignore=,$(VIRTUAL_UNITS))
+
+test-virtual-sample: setup
+	$(PYTEST) -m "slow and not soak and not all_mutants" $(VIRTUAL_UNITS)
 
 test-mutant-sample: setup
 	$(PYTEST) -m "slow and not soak and mutants and not all_mutants" $(SIMULATIONS)
