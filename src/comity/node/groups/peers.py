@@ -442,7 +442,7 @@ class Peers:
             and reason.startswith(f"node {self.context.node} {phrases.LOST_STATE}")
         ):
             self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
-            self.context.is_refused_as_empty = True
+            self.context.is_refused_as_empty, self.context.is_refused_copy = True, False
             self.context.admission_epoch += 1
         stemmers = self.context.stemmers
         if (

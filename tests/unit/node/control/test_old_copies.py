@@ -15,6 +15,7 @@ from comity.formats.versions import FIRST, WITH_PROGRESS_RECORDS, Formats
 from comity.node import NodeLimits
 from comity.node.control.controller import Controller
 from comity.node.groups import factory
+from comity.node.groups.peers import lost_state_rejection
 from comity.node.storage.wal import HOST_GROUP
 from comity.protocols.chain.core import ChainCore
 from comity.protocols.primary_backup.core import PrimaryBackupCore
@@ -58,6 +59,22 @@ def test_copy_of_a_running_node_is_refused_until_the_current_directory_returns()
     cluster.wait_until_ready(1, 2, 3)
     assert cluster.call(3, ("GET", "key")) == b"$3\r\nnew\r\n"
     assert not cluster.accepted_copies()
+
+
+@pytest.mark.parametrize("is_refused_first", [False, True])
+def test_copy_that_another_member_takes_for_empty_stays_out_after_its_acceptance(is_refused_first):
+    cluster, _ = with_old_node_3()
+    host = cluster.hosts[3]
+    if is_refused_first:
+        cluster.pass_time(300)
+    with patch.object(host.default.machine, "applied", 0):
+        host.peers.on_handshake_rejected(2, lost_state_rejection(3))
+    for node in (1, 2):
+        cluster.hosts[node].wal.progress.forget(3)
+    cluster.pass_time(500)
+    assert host.peers.up == {1, 2}
+    assert not host.default.core.leader
+    assert "comity rebuild" in host.health()[1]
 
 
 @pytest.mark.slow
