@@ -36,7 +36,9 @@ class FakePeers:
         self.announced: dict[int, str] = {}
         self.rejection_reason = ""
         self.rejected: dict[int, str] = {}
-        self.seen_without_data_ns: dict[int, int] = {}
+        self.directories = SimpleNamespace(
+            seen_without_data_ns={}, rejection=lambda *_: self.rejection_reason
+        )
         self.progress = 0
         self.shown_progress: list[int] = []
 
@@ -45,9 +47,6 @@ class FakePeers:
 
     def is_gateway(self, peer: int) -> bool:
         return False
-
-    def directory_rejection(self, peer: int, incarnation: int, directory: str) -> str:
-        return self.rejection_reason
 
     def on_handshake(
         self,

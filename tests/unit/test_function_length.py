@@ -37,7 +37,6 @@ EXCEPTIONS = {
     "node/control/migration/worker.py:MigrationWorker.__init__": 75,
     "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 94,
     "node/dispatch/proxy_server.py:ProxyServer._execute": 87,
-    "node/groups/peers.py:Peers.__post_init__": 74,
     "node/runtime/context.py:NodeContext.__init__": 136,
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
     "ops/deploy/install.py:plan_install": 79,

@@ -11,7 +11,7 @@ All modules, by subject:
     The catalogue          metadata_group, stored_catalogue, reconciler, confirmations, write_drain
     Failures and views     controller, heartbeats, broken_links, disk_stalls, reconfiguration, leader_moves
     Admitting members      cluster_key, join_tokens, gateway_roles
-    Lost and old disks     identities, incarnations, old_copies
+    Lost and old disks     identities, incarnations, old_copies, acceptance
     Creating keyspaces     static_keyspaces, database_creation, namesakes
     Moving keys            migration/, rebalancer, split_merge, split_points
     SWAPDB                 swap_coordinator, session_copy

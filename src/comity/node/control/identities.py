@@ -1,7 +1,7 @@
 """Replicates the name (a random unique ID) of each member's data directory through the metadata group.
 
 A member that restarts on an empty directory has forgotten its votes and acknowledgements, so the other nodes
-must not count it (`Peers.directory_rejection`). Each node records a member's directory name in its log at
+must not count it (`groups.directory_checks`). Each node records a member's directory name in its log at
 first contact. The leader also copies the names into the catalogue, so that a node that has never met a member
 still recognizes it. An entry is never removed, and only a gateway's can change (`gateway_roles`).
 """

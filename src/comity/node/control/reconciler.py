@@ -577,7 +577,7 @@ class CatalogueReconciler:
                     f"node {node} has no join token: create one with `comity member add` or "
                     f"COMITY.TOKEN INVITE {node}"
                 )
-            return self.peers.data_loss_rejections.get(node) or self.stemming.rejection(node)
+            return self.peers.directories.data_loss_rejections.get(node) or self.stemming.rejection(node)
         if isinstance(operation, RemoveMember):
             leaving: tuple[int, ...] = (operation.node,)
         elif isinstance(operation, ReplaceMembers):

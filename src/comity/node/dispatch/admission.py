@@ -28,6 +28,7 @@ from comity.node.runtime.errors import (
     OLD_COPY,
     STOPPING,
 )
+from comity.node.runtime.own_state import Standing
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
@@ -130,11 +131,11 @@ class Admission:
             group.cached_rejections = (DISK_STALLED if context.withdrawn else HELD,) * 5
             group.admission_epoch = STALE_EPOCH
             return
-        if context.is_refused_as_empty:
+        if context.own_state.standing is Standing.EMPTY:
             error = EMPTY_DIRECTORY
         elif not context.serving or context.bootstrapping:
             error = LOADING
-        elif context.is_refused_copy:
+        elif context.own_state.is_out_as_copy:
             error = OLD_COPY
         # A stopping leader keeps accepting commands until it has transferred its leadership.
         elif context.drained and not (

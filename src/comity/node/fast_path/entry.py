@@ -27,6 +27,7 @@ from comity.node.runtime.messages.batched_read import BATCHED_READ_KINDS
 from comity.node.runtime.messages.confirmation import CONFIRMATION_KINDS, KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.messages.core import KIND_FORWARD
 from comity.node.runtime.messages.flow import KIND_MARK, KIND_RECEIPT
+from comity.node.runtime.own_state import Standing
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
 from comity.protocols.raft.messages import CODEC
@@ -299,5 +300,5 @@ class FastPath:
             or node.clients.has_work
             or node.coordinator.has_pending_work
             or node.speculator.dirty_groups
-            or node.peers.own_state_loss_report
+            or node.context.own_state.standing is not Standing.ADMITTED
         )

@@ -13,6 +13,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.flow.control import FLOW_KINDS
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.own_state import Standing
 from comity.replica import NodeId
 
 PeerHandler = Callable[[NodeId, int, bytes | memoryview], None]
@@ -42,10 +43,10 @@ class PeerInput:
         only stays out of replication, because it may yet be accepted.
         """
         context, peers = self.context, self.peers
-        if peers.own_state_loss_report or peer in peers.rejected:
-            if peer in peers.rejected or not context.is_refused_copy:
+        if context.own_state.standing is not Standing.ADMITTED or peer in peers.rejected:
+            if peer in peers.rejected or context.own_state.standing is Standing.EMPTY:
                 return
-            if peer not in peers.newer_members:
+            if peer not in context.own_state.newer_members:
                 envelopes = [each for each in envelopes if each[1] not in messages.REPLICATION_KINDS]
         peers.last_contact_ns[peer] = context.now_ns
         context.metrics.peer_frames += 1

@@ -13,15 +13,10 @@ from typing import Protocol
 import msgspec
 
 from comity.formats import phrases
-from comity.formats.versions import (
-    UNANNOUNCED_FORMATS,
-    UNNUMBERED,
-    WITH_FLOW_CONTROL,
-    WITH_PROGRESS_RECORDS,
-    Formats,
-)
+from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
 from comity.keyspaces.gateways import INCARNATIONS_PER_DIRECTORY
 from comity.keyspaces.shut_out import names_lost_state
+from comity.node.groups.directory_checks import DirectoryChecks, Shown
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
@@ -29,6 +24,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.own_state import OwnState, Standing
 from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Codec, Contradiction, Member, NodeId
@@ -42,23 +38,6 @@ MAX_EARLY_MESSAGES, MAX_EARLY_MESSAGE_BYTES = 1000, 4096
 """The maximum number of messages buffered for groups that this node does not know yet, and the size limit of
 each.
 """
-
-
-def lost_state_rejection(peer: NodeId) -> str:
-    """Return the rejection of a peer that has come back without its data."""
-    return (
-        f"node {peer} {phrases.LOST_STATE}, or an old copy of it, so it has lost acknowledged writes "
-        "and votes. Start it with its own data directory, or rebuild it from the others with "
-        "`comity rebuild`"
-    )
-
-
-def old_copy_rejection(peer: NodeId) -> str:
-    """Return the rejection of a peer that has come back with less progress than it had announced."""
-    return (
-        f"node {peer} {phrases.OLD_COPY}, so it has lost acknowledged writes and votes. Start it with "
-        "its current data directory, or rebuild it from the others with `comity rebuild`"
-    )
 
 
 class PeerListener(Protocol):
@@ -117,10 +96,6 @@ class Peers:
     """Receives the events of peer connections."""
     gateway_incarnations: Callable[[], Mapping[int, int]] = dict
     """Returns the lowest valid incarnation of each recorded gateway."""
-    accepted_copies_ns: dict[int, int] = field(default_factory=dict)
-    """When each peer was accepted on an old copy of its data directory, for want of a majority."""
-    newer_members: set[int] = field(default_factory=set)
-    """The peers that have just accepted this node as an old copy. It replicates only with them."""
     announced_incarnations: dict[int, int] = field(default_factory=dict)
     """The incarnation in each peer's last `IncarnationNotice`."""
 
@@ -164,26 +139,14 @@ class Peers:
         faulty.
         """
         self._handshake_addresses: dict[int, str] = {}
-        self._handshakes: dict[int, tuple[int, str]] = {}
-        """The incarnation (start count) and the unique data directory name in each peer's last handshake."""
+        self.directories = DirectoryChecks(
+            self.context, self.router, self.jobs.wal, self.is_gateway, self.gateway_incarnations
+        )
         self._join_tokens: dict[int, str] = {}
         """The join token in each peer's last accepted handshake."""
         self.rejected: dict[int, str] = {}
         """The peers whose accepted handshake is invalid under a newer catalogue, each with the reason. Their
         frames are dropped until they send a valid handshake.
-        """
-        self.own_state_loss_report = ""
-        """A peer's report that this node has lost its state. The node then ignores all peers until it is
-        restarted or accepted, so that it cannot form a quorum with members that have no record of it."""
-        self._current_and_former_members: set[int] = set()
-        """The current and former members, whose votes and acknowledgements may have counted towards
-        a quorum.
-        """
-        self.data_loss_rejections: dict[int, str] = {}
-        """The rejection message for each peer that has come back without its data."""
-        self.seen_without_data_ns: dict[int, int] = {}
-        """When each peer last tried to connect without its data. This is only for reports, because that
-        attempt may not have been authenticated.
         """
         self.link_lost_ns: dict[int, int] = {}
         """When the connection to each peer last went down."""
@@ -245,7 +208,7 @@ class Peers:
         self,
         peer: NodeId,
         address: str,
-        incarnation: int,
+        start_count: int,
         directory: str = "",
         formats: Formats = UNANNOUNCED_FORMATS,
         invitation: str = "",
@@ -254,36 +217,26 @@ class Peers:
         """Check and record a peer's handshake. Return the reason for rejecting it, or "" to accept it.
 
         The peer's address is recorded because a node that missed a membership change could otherwise receive
-        from the new leader but never reply. A node that returns with a different data directory is rejected:
-        it has lost its votes and acknowledged writes, so counting it again could undo committed decisions.
-        So is one whose `progress` is less than it had announced.
+        from the new leader but never reply.
         """
         if (rejection := self.check_join_token(peer, directory, invitation)) and not self.shares_charter(
             peer
         ):
             return rejection
-        if rejection := self.directory_rejection(peer, incarnation, directory, progress):
-            if not self.is_gateway(peer):
-                self.data_loss_rejections[peer] = rejection
-            if self.is_old_copy(peer, directory, progress):
+        if rejection := self.directories.rejection(peer, start_count, directory, progress):
+            self.directories.on_rejected(peer, rejection)
+            if self.directories.is_old_copy(peer, directory, progress):
                 self.listener.on_copy_rejected(peer, directory)
             elif self.is_gateway(peer):
                 self.listener.on_gateway_rejected(peer, directory)
             return rejection
-        if (
-            self.is_gateway(peer)
-            and progress is not None
-            and progress < self.jobs.wal.progress.recorded.get(peer, 0)
-        ):
-            self.jobs.wal.progress.forget(peer)  # The leader decides about it.
+        self.directories.on_passed(peer, progress)
         self.listener.on_handshake_accepted(peer)
-        self.data_loss_rejections.pop(peer, None)
-        self.seen_without_data_ns.pop(peer, None)
         self.rejected.pop(peer, None)
         if formats.oldest == UNNUMBERED:
             self.listener.on_first_release_data()
-        if peer in self._handshakes or len(self._handshakes) < MAX_HANDSHAKE_PEERS:
-            self._handshakes[peer] = (incarnation, directory)
+        if peer in self.directories.last_shown or len(self.directories.last_shown) < MAX_HANDSHAKE_PEERS:
+            self.directories.last_shown[peer] = Shown(start_count, directory)
             self.last_handshake_ns[peer] = self.context.now_ns
             self._join_tokens[peer] = invitation
             self.formats_by_node[peer] = formats
@@ -308,33 +261,19 @@ class Peers:
         return peer in self.gateway_incarnations() and not self.shares_charter(peer)
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
-        """Queue a WAL record with the name of a member's data directory, unless one is already known."""
-        journal = self.jobs.wal
-        if directory and peer in self._current_and_former_members and peer not in journal.directories:
-            journal.record_directories({peer: directory})
+        if self.directories.record_first_name(peer, directory):
             self.listener.on_directory_recorded()
 
     def adopt_directories(self, names: Mapping[int, str]) -> None:
         """Record the members' data directory names from a new catalogue, and check each accepted handshake
-        again.
-
-        The catalogue overrides this node's own records: its first contact with a member may have come after
-        that member lost its disk. A node may also have connected before its join token was issued.
+        again. A node may also have connected before its join token was issued.
         """
-        journal = self.jobs.wal
-        changed = {
-            node: name
-            for node, name in names.items()
-            if node != self.context.node and journal.directories.get(node) != name
-            if not self.shares_charter(node)
-        }
-        if changed:
-            journal.record_directories(changed)
-        for peer, (incarnation, directory) in self._handshakes.items():
-            if peer in changed and (rejection := self.directory_rejection(peer, incarnation, directory)):
+        trusted = {node: name for node, name in names.items() if not self.shares_charter(node)}
+        changed = self.directories.adopt_names(trusted)
+        for peer, (start_count, directory) in self.directories.last_shown.items():
+            if peer in changed and (rejection := self.directories.rejection(peer, start_count, directory)):
                 self.rejected[peer] = rejection
-                if not self.is_gateway(peer):
-                    self.data_loss_rejections[peer] = rejection
+                self.directories.on_rejected(peer, rejection)
             elif rejection := self._join_rejection(peer, directory):
                 self.rejected[peer] = rejection
 
@@ -378,57 +317,6 @@ class Peers:
         """Return the progress that this node shows in its handshake with a peer."""
         return self.jobs.wal.progress.shown_to(peer, self.jobs.wal.durable_sequence)
 
-    def is_old_copy(self, peer: NodeId, directory: str, progress: int | None) -> bool:
-        """Return whether a peer must be refused because its directory has less progress than was recorded.
-
-        No quorum depends on a gateway, so a node that follows a leader lets that one refuse and readmit it.
-        """
-        journal = self.jobs.wal
-        return (
-            progress is not None
-            and directory == journal.directories.get(peer)
-            and progress < journal.progress.recorded.get(peer, 0)
-            and (self.router.default.core.leader in (0, self.context.node) or not self.is_gateway(peer))
-        )
-
-    def directory_rejection(
-        self, peer: NodeId, incarnation: int, directory: str, progress: int | None = None
-    ) -> str:
-        """Return a rejection if a peer has come back with a different or an outdated data
-        directory, else "".
-        """
-        recorded = self.jobs.wal.directories.get(peer, "")
-        lives, last = self._handshakes.get(peer, (0, ""))
-        replaced = directory and recorded and directory != recorded
-        is_copy = self.is_old_copy(peer, directory, progress)
-        # Without records of progress, only a lower incarnation shows a copy. The incarnations of a wrong
-        # directory that was once accepted say nothing about the recorded one.
-        stale = (
-            not (directory and self.context.format >= WITH_PROGRESS_RECORDS)
-            and incarnation < lives
-            and peer in self._current_and_former_members
-            and (not recorded or last in ("", recorded))
-        )
-        if self.is_gateway(peer):
-            if replaced:
-                return (
-                    f"gateway {peer} has a new data directory; the leader readmits it once no other process "
-                    "runs with that ID"
-                )
-            if is_copy:
-                return (
-                    f"gateway {peer} has an old copy of its data directory; the leader readmits it once no "
-                    "other process runs with that ID"
-                )
-            if stale:
-                return f"gateway {peer} has an old copy of its data directory; start it on an empty one"
-            first = self.gateway_incarnations()[peer]
-            return f"node {peer} {phrases.READMITTED} {first}" if incarnation < first else ""
-        if not (replaced or stale or is_copy):
-            return ""
-        self.seen_without_data_ns[peer] = self.context.now_ns
-        return old_copy_rejection(peer) if is_copy else lost_state_rejection(peer)
-
     def on_handshake_rejected(self, peer: NodeId, reason: str) -> None:
         """Record that a peer has rejected this node's handshake. The I/O driver keeps retrying."""
         self._handshake_rejections[peer] = (self.context.now_ns, reason)
@@ -441,9 +329,7 @@ class Peers:
             and not self.is_readmitted
             and reason.startswith(f"node {self.context.node} {phrases.LOST_STATE}")
         ):
-            self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
-            self.context.is_refused_as_empty, self.context.is_refused_copy = True, False
-            self.context.admission_epoch += 1
+            self.context.set_own_state(OwnState(Standing.EMPTY, peer, reason))
         stemmers = self.context.stemmers
         if (
             stemmers
@@ -542,8 +428,8 @@ class Peers:
             self.links, self.own_address = links, own_address
             self.links_changed = self.context.background_due = True
         self.members = frozenset(self.router.default.core.members.everyone())
-        self._current_and_former_members.update(self.members)
-        for peer, (_, directory) in self._handshakes.items():
+        self.directories.current_and_former_members.update(self.members)
+        for peer, (_, directory) in self.directories.last_shown.items():
             if peer not in self.rejected:
                 self._record_directory(peer, directory)
         self._update_quorum()
@@ -610,7 +496,8 @@ class Peers:
         return self._pass_to_core(group, peer, message)
 
     def _on_delayed_message(self, group: Replica, peer: NodeId, message: object) -> None:
-        is_heard = not (self.context.withdrawn or self.own_state_loss_report or peer in self.rejected)
+        is_admitted = self.context.own_state.standing is Standing.ADMITTED
+        is_heard = is_admitted and not (self.context.withdrawn or peer in self.rejected)
         if is_heard and self.router.replicas.get(group.number) is group:
             self._pass_to_core(group, peer, message)
 
@@ -687,7 +574,8 @@ class Peers:
 
     def incarnation_of(self, peer: NodeId) -> int:
         """Return the incarnation with which a peer has last connected, or 0 if it has not."""
-        return max(self._handshakes.get(peer, (0, ""))[0], self.announced_incarnations.get(peer, 0))
+        start_count = self.directories.last_shown.get(peer, Shown()).start_count
+        return max(start_count, self.announced_incarnations.get(peer, 0))
 
     def drain_links(self) -> dict[int, str]:
         """Return the peers to stay connected to, and clear `links_changed`."""
@@ -714,12 +602,13 @@ class Peers:
         """Return a message about the loss of this node's state, or else about a peer's recent rejection of
         its handshake, or "" if there is neither.
         """
-        if names_lost_state(self.own_state_loss_report, self.context.node):
-            return self.own_state_loss_report
+        own_report = self.context.own_state.describe()
+        if names_lost_state(own_report, self.context.node):
+            return own_report
         for peer in sorted(self._handshake_rejections):
             if reason := self.recent_rejection_by(peer):
                 return f"node {peer} rejected this node: {reason}"
-        return self.own_state_loss_report
+        return own_report
 
     def recent_rejection_by(self, peer: NodeId) -> str:
         """Return why a peer has just rejected this node's handshake, or ""."""

@@ -18,7 +18,10 @@ def absence_of(peer: int, peers: Peers, is_overdue: bool) -> Absence | None:
     unanswered.
     """
     now_ns = peers.context.now_ns
-    if peer in peers.seen_without_data_ns and now_ns - peers.seen_without_data_ns[peer] < FRESH_NS:
+    if (
+        peer in peers.directories.seen_without_data_ns
+        and now_ns - peers.directories.seen_without_data_ns[peer] < FRESH_NS
+    ):
         return WITHOUT_DATA
     if peer in peers.up:
         text = "unreachable: it is connected but does not answer, so it may be frozen or cut off"

@@ -19,6 +19,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.repair.coordinator import Repairs
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.own_state import Standing
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import quorum_loss
 from comity.node.status.readiness import Readiness
@@ -88,7 +89,7 @@ class LocalStatus:
             return f"stopped: {fatal}"
         if stall := self.stalls.unready_reason:
             return stall
-        if self.context.is_refused_as_empty:
+        if self.context.own_state.standing is Standing.EMPTY:
             return "the data directory is empty"
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"
@@ -96,7 +97,7 @@ class LocalStatus:
             return "starting: waiting for the other initial members to connect"
         if self.context.stopping:
             return "stopping"
-        if self.context.is_refused_copy:
+        if self.context.own_state.is_out_as_copy:
             return "the data directory is outdated"
         if self.config.is_stopped_for_repair:
             return self.repairs.describe()
@@ -152,7 +153,7 @@ class LocalStatus:
             quorum_lost=quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
             accepted_copies=sorted(
                 node
-                for node, at_ns in self.peers.accepted_copies_ns.items()
+                for node, at_ns in self.peers.directories.accepted_copies_ns.items()
                 if context.now_ns - at_ns < SHOWN_COPY_NS
             ),
             lacking=sorted(set(self.router.unsupported.values())),

@@ -28,6 +28,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, LOADING_ERROR
+from comity.node.runtime.own_state import Standing
 from comity.observe.availability import Availability
 from comity.observe.refusals import POLICIES, Refusal
 from comity.replica import EVENTUAL, LINEARIZABLE
@@ -187,11 +188,11 @@ class Readiness:
         context = self.context
         if context.fatal_error or context.stopping:
             return "the node is stopping"
-        if context.is_refused_as_empty:
+        if context.own_state.standing is Standing.EMPTY:
             return "the node has lost its data directory"
         if not context.serving or context.bootstrapping:
             return "the node is starting"
-        if context.is_refused_copy:
+        if context.own_state.is_out_as_copy:
             return "the node runs on an old copy of its data directory"
         if self.config.is_stopped_for_repair or self.peers.removed:
             return "the node is not an active member of the cluster"

@@ -10,7 +10,7 @@ from comity.formats.errors import FrameError
 from comity.formats.handshake import Hello
 from comity.formats.versions import Formats
 from comity.node.control.join_tokens import key_id
-from comity.node.groups.peers import lost_state_rejection
+from comity.node.groups.directory_checks import lost_state_rejection
 from comity.server.host_loop import HostLoop
 from comity.server.peers.cluster_key import ClusterKeyFile
 from comity.server.tls import Tls
@@ -107,9 +107,9 @@ class PeerAuthenticator:
             if hello is None:
                 return f"gateway {node} has no cluster key, and has not been readmitted yet"
         if hello is not None:
-            forgotten = peers.directory_rejection(node, hello.incarnation, hello.directory)
+            forgotten = peers.directories.rejection(node, hello.incarnation, hello.directory)
         else:  # On an outgoing connection, only its own handshakes tell why it has no key.
-            forgotten = lost_state_rejection(node) if node in peers.seen_without_data_ns else ""
+            forgotten = lost_state_rejection(node) if node in peers.directories.seen_without_data_ns else ""
         return forgotten or (
             f"node {node} no longer presents the cluster key; copy the file cluster.key "
             "from the data directory of another member into its own"

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from comity.node.control import acceptance
 from comity.node.control.gateway_roles import GatewayRoles
 from comity.node.control.old_copies import OldCopies
-from comity.node.groups.peers import Peers
+from comity.node.groups.directory_checks import DirectoryChecks
 from comity.node.storage.progress import Progress, StoredProgress
 from comity.simulator.mutants.mutation import Mutant, always
 
 _recover = Progress.recover
-_leaves_no_majority = vars(OldCopies)["_leaves_no_majority"]
+_metadata_quorums = vars(OldCopies)["_metadata_quorums"]
 
 NEVER_COUNTED = "a member that has recorded a node's progress never counts it once it returns with less"
 CLUSTER_STARTS = "a whole cluster starts from copies of different ages"
@@ -29,11 +30,19 @@ def recover_showing_every_frame(stored: StoredProgress, last_sequence: int) -> P
     return _recover(replace(stored, accepted_by=[*stored.shown, *stored.accepted_by]), last_sequence)
 
 
-def count_absent_voters(self: OldCopies, copies: list[int]) -> bool:
-    return bool(_leaves_no_majority(self, [*copies, *vars(self)["_peers"].closed_ports]))
+def count_absent_voters(self: OldCopies) -> list[acceptance.Quorum]:
+    """Add a quorum that any copy breaks, if one copy and the absent voters leave no majority."""
+    quorums: list[acceptance.Quorum] = _metadata_quorums(self)
+    absent = vars(self)["_peers"].closed_ports
+    pairs = ((quorum, node) for quorum in quorums for node in quorum.nodes)
+    return quorums + [acceptance.Quorum([node]) for quorum, node in pairs if quorum.needs([node, *absent])]
 
 
-def _mutant(name: str, wrong: str, rule: str, owner: type, attribute: str, value: object) -> Mutant:
+def ignore_acceptance(state: acceptance.State, *_: object) -> acceptance.Step:
+    return state, []
+
+
+def _mutant(name: str, wrong: str, rule: str, owner: object, attribute: str, value: object) -> Mutant:
     return Mutant(
         name=name, wrong=wrong, rule=rule, replacements=((owner, attribute, value),), rollbacks=True
     )
@@ -44,7 +53,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "progress-unchecked",
         "a handshake with less progress than was recorded is accepted",
         NEVER_COUNTED,
-        *(Peers, "is_old_copy", always(False)),
+        *(DirectoryChecks, "is_old_copy", always(False)),
     ),
     _mutant(
         "progress-in-memory",
@@ -74,25 +83,25 @@ MUTANTS: tuple[Mutant, ...] = (
         "absent-voter-admits-copy",
         "a copy is accepted because another voter is down",
         NEVER_COUNTED,
-        *(OldCopies, "_leaves_no_majority", count_absent_voters),
+        *(OldCopies, "_metadata_quorums", count_absent_voters),
     ),
     _mutant(
         "copies-never-accepted",
         "copies are refused even if that leaves no majority",
         CLUSTER_STARTS,
-        *(OldCopies, "_leaves_no_majority", always(False)),
+        *(acceptance, "_leaves_no_majority", always(False)),
     ),
     _mutant(
         "accepted-copy-stays-refused",
         "a member goes on refusing a copy that a newer member has accepted",
         CLUSTER_STARTS,
-        *(OldCopies, "_on_acceptance_notice", always(None)),
+        *(acceptance, "_follow", ignore_acceptance),
     ),
     _mutant(
         "copies-elect-each-other",
         "accepted copies elect a leader without the newest member",
         "no term is used twice, and no committed entry is contradicted",
-        *(OldCopies, "_send_await_leaders", always(None)),
+        *(acceptance, "_tell_to_await_leaders", always([])),
     ),
     _mutant(
         "readmitted-gateway-stays-refused",

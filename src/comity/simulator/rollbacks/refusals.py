@@ -47,6 +47,6 @@ class RefusalCheck:
         host = self._victim.host
         if self._is_due and host is not None:
             is_ready, text = host.health()
-            if is_ready or "comity rebuild" not in text or not host.context.is_refused_copy:
+            if is_ready or "comity rebuild" not in text or not host.context.own_state.is_out_as_copy:
                 detail = f"the node has lost recorded writes, but is not out of service: {text}"
                 raise ViolationFound("refusal", detail, self._victim.number)

@@ -146,7 +146,7 @@ class RollbackSimulation(Simulation):
             elif not (is_final and self._is_refused(client.node)):
                 wait_ns = PAUSE_NS if push.outcome == "ok" else RETRY_NS
                 host = self.cluster.processes[client.node].host
-                is_out = host is not None and host.context.is_refused_copy
+                is_out = host is not None and host.context.own_state.is_out_as_copy
                 self.world.after(OUT_OF_SERVICE_NS if is_out else wait_ns, self._produce, client, text)
 
         send_push(client, text, f"job-{number}", done)
@@ -156,8 +156,8 @@ class RollbackSimulation(Simulation):
         be one of a whole cluster, if the other two copies agree.
         """
         hosts = self._operator.observer.hosts
-        refused = {peer for each in hosts for peer in each.peers.seen_without_data_ns}
-        if any(each.peers.accepted_copies_ns for each in hosts):
+        refused = {peer for each in hosts for peer in each.peers.directories.seen_without_data_ns}
+        if any(each.peers.directories.accepted_copies_ns for each in hosts):
             return False
         return self.case.rollback in (VOTER, CLUSTER) and refused == {node}
 

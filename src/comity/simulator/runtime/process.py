@@ -515,7 +515,7 @@ class Process:
                 self.volume.on_handshake(peer, self.disk)
             self.deliver(generation, self.host.peers.on_handshake, *hello)
         if self.host is not None and not self.paused and generation == self.generation:
-            self._check_refusal(peer, self.host.peers.data_loss_rejections.get(peer, ""))
+            self._check_refusal(peer, self.host.peers.directories.data_loss_rejections.get(peer, ""))
 
     def progress_for(self, peer: int) -> int | None:
         return None if self.host is None else self.host.peers.progress_for(peer)
@@ -531,9 +531,11 @@ class Process:
         if self.host is None:
             return ""
         peers, progress = self.host.peers, self._progress_of(peer)
-        reason = peers.directory_rejection(peer, incarnation, directory, progress)
+        reason = peers.directories.rejection(peer, incarnation, directory, progress)
         self._check_refusal(peer, reason)
-        if reason and (peer in self.case.settings.gateways or peers.is_old_copy(peer, directory, progress)):
+        if reason and (
+            peer in self.case.settings.gateways or peers.directories.is_old_copy(peer, directory, progress)
+        ):
             # The node acts on such a handshake.
             self.on_handshake(self.generation, peer, incarnation, directory)
         return reason

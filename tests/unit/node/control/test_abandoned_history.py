@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from tests.support.restored_machines import MODES, OK, RestoredMachines
 
-from comity.node.control.old_copies import OldCopies
+from comity.node.control import acceptance
 from comity.protocols.raft.committed_terms import CommittedTerms
 from comity.protocols.raft.follower import RaftFollower
 from comity.protocols.raft.leader import RaftLeader
@@ -121,7 +121,7 @@ def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(case):
     ("owner", "rule", "case"),
     [
         (CommittedTerms, "are_missing_from", ("raft", "restarts", 30, "compacted", False)),
-        (OldCopies, "_knows_two_histories", ("raft", "restarts", 30, "compacted", False)),
+        (acceptance, "_knows_two_histories", ("raft", "restarts", 30, "compacted", False)),
         (DurableLog, "check_compacted", ("raft", "both", 1, "compacted", False)),
         (RaftFollower, "may_read_at", ("chain", "restarts", 1, "compacted", True)),
         (RaftLeader, "keep_probing", ("chain", "restarts", 1, "compacted", True)),

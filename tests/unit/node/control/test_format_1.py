@@ -144,7 +144,7 @@ def test_a_replica_that_lacks_entries_of_format_1_after_finalize_gets_a_snapshot
     cluster.kill(3)
     cluster.old, cluster.segments[3], cluster.cut = (), {}, set()
     for host in cluster.hosts.values():
-        host.peers._handshakes.clear()  # As if the node joined under a new ID.
+        host.peers.directories.last_shown.clear()  # As if the node joined under a new ID.
     cluster.start(3)
     cluster.run(2000)
     assert_old_writes_are_there(cluster)

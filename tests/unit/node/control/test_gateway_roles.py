@@ -342,7 +342,7 @@ def test_wiped_gateway_that_voted_before_format_14_never_returns_to_that_time():
     assert b"old-entry" not in received
     site.start(outdated)
     gateway = site.hosts[GATEWAY]
-    assert site.hosts[outdated].peers.directory_rejection(
+    assert site.hosts[outdated].peers.directories.rejection(
         GATEWAY, gateway.incarnation, gateway.config.directory
     )
 

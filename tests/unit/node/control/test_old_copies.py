@@ -15,7 +15,7 @@ from comity.formats.versions import FIRST, WITH_PROGRESS_RECORDS, Formats
 from comity.node import NodeLimits
 from comity.node.control.controller import Controller
 from comity.node.groups import factory
-from comity.node.groups.peers import lost_state_rejection
+from comity.node.groups.directory_checks import lost_state_rejection
 from comity.node.storage.wal import HOST_GROUP
 from comity.protocols.chain.core import ChainCore
 from comity.protocols.primary_backup.core import PrimaryBackupCore
@@ -224,7 +224,7 @@ def test_node_without_its_membership_does_not_judge_by_the_first_members():
     cluster.roll_back({2: copy})
     cluster.pass_time(2000)
     assert cluster.is_refused(2)
-    assert not cluster.hosts[1].peers.accepted_copies_ns
+    assert not cluster.hosts[1].peers.directories.accepted_copies_ns
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from comity.node.fast_path.leader import Leader
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.messages.confirmation import KIND_TERM_QUERY, KIND_TERM_REPORT
 from comity.node.runtime.messages.core import KIND_CORE, KIND_FORWARD, KIND_REPORT
+from comity.node.runtime.own_state import OwnState, Standing
 from comity.protocols.raft.messages import CODEC, Append, AppendReply, Heartbeat, ReadIndex, ReadIndexReply
 from comity.replica import Committed
 from comity.replica.logged import COMMAND, NOOP, Entry
@@ -104,7 +105,7 @@ NODE_CONDITIONS = [
     ("clients.has_work", True),
     ("coordinator.has_pending_work", True),
     ("speculator.dirty_groups", True),
-    ("peers.own_state_loss_report", True),
+    ("context.own_state", OwnState(Standing.REFUSED)),
     ("default.leader", 9),
     ("default.installing_snapshot", True),
     ("default.traced_entries", True),

@@ -16,6 +16,7 @@ from tests.support.verdicts import reports_of
 from comity.cli import alerts
 from comity.formats.handshake import different_key_rejection
 from comity.formats.phrases import LOST_STATE
+from comity.node.runtime.own_state import OwnState, Standing
 from comity.node.status.absences import absence_of
 from comity.node.status.problems import clock_skew
 from comity.node.status.survey import Report
@@ -364,6 +365,6 @@ def test_running_node_whose_packets_are_dropped_is_reported_as_unlinked():
 def test_another_rejection_does_not_hide_that_a_node_has_lost_its_data():
     """Its `--members` may name a node that has since been rebuilt under another ID."""
     peers = started().hosts[3].peers
-    peers.own_state_loss_report = f"node 2 rejected this node: node 3 {LOST_STATE}"
+    peers.context.set_own_state(OwnState(Standing.EMPTY, 2, f"node 3 {LOST_STATE}"))
     peers.on_handshake_rejected(1, "that address belongs to node 1001")
     assert LOST_STATE in peers.handshake_rejection_message()
