@@ -52,7 +52,7 @@ class FakePeers:
         self,
         peer: int,
         address: str,
-        incarnation: int,
+        start_count: int,
         directory: str,
         formats: Formats,
         invitation: str = "",

@@ -50,6 +50,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     cluster: str
     node: int
     incarnation: int
+    """The sender's start count, and not the random incarnation that names its requests."""
     peer: str = ""
     """The sender's peer address."""
     redis: str = ""

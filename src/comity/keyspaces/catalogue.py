@@ -379,7 +379,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     stems_dropped: int | msgspec.UnsetType = msgspec.field(name="stems_dropped", default=msgspec.UNSET)
     """The version that last dropped an index which stems. Not stored until then, from format 12 on."""
     gateways: dict[int, int] | msgspec.UnsetType = msgspec.field(name="gateways", default=msgspec.UNSET)
-    """The lowest valid incarnation of each gateway; see `gateways`. Not stored until the first, from
+    """The lowest valid start count of each gateway; see `gateways`. Not stored until the first, from
     format 14 on.
     """
     never_gateways: tuple[int, ...] | msgspec.UnsetType = msgspec.field(

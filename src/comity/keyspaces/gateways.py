@@ -1,8 +1,8 @@
 """Gateways in the catalogue: learners of the metadata group that neither vote nor store a keyspace.
 
 No quorum depends on a gateway's disk, so it may return with another data directory. Its batches,
-transactions and tickets are named after its incarnation, which a new directory would count from 1 again.
-Each new directory therefore gets a range of incarnations above all earlier ones.
+transactions and tickets are named after its incarnation, which builds on its start count. A new directory
+would count from 1 again, and therefore gets a range of start counts above all earlier ones.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from comity.formats.versions import REQUIRES_FINALIZE, WITH_GATEWAYS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.replica import Members
 
-INCARNATIONS_PER_DIRECTORY = 10**9
+STARTS_PER_DIRECTORY = 10**9
 
 ISOLATING, ISOLATED = "begun", "done"
 """The values of `Catalogue.isolation`. With either, migrations give the metadata group no stored replies."""
 
 
-def first_incarnations(catalogue: Catalogue, members: Members) -> dict[int, int]:
-    """Return the members that are gateways, each with its lowest valid incarnation."""
+def first_start_counts(catalogue: Catalogue, members: Members) -> dict[int, int]:
+    """Return the members that are gateways, each with its lowest valid start count."""
     return {node: first for node, first in (catalogue.gateways or {}).items() if node in members.learners}
 
 
@@ -53,9 +53,9 @@ def without_role(catalogue: Catalogue, nodes: list[int]) -> Catalogue:
 
 
 def with_new_directory(catalogue: Catalogue, node: int, directory: str) -> Catalogue:
-    """Replace a gateway's data directory, and give it the next range of incarnations."""
+    """Replace a gateway's data directory, and give it the next range of start counts."""
     firsts = dict(catalogue.gateways or {})
-    firsts[node] += INCARNATIONS_PER_DIRECTORY
+    firsts[node] += STARTS_PER_DIRECTORY
     return replace(catalogue, gateways=firsts, directories={**catalogue.directories, node: directory})
 
 

@@ -264,7 +264,7 @@ class Components:
             self.scheduler,
             join_tokens.rejection_reason,
             upcalls,
-            self.metadata_group.gateway_incarnations,
+            self.metadata_group.gateway_start_counts,
         )
         self.old_copies = OldCopies(context, self.peers, self.metadata_group)
         self.incarnations = Incarnations(
@@ -788,7 +788,7 @@ class _Upcalls:
         node, peers = self._node, self._node.peers
         if node.config.gateway:
             return Readers()
-        servers = peers.members - {node.context.node, *peers.gateway_incarnations()}
+        servers = peers.members - {node.context.node, *peers.gateway_start_counts()}
         is_away = not all(map(peers.is_in_service, servers))
         backup = node.backup.progress()
         exist = bool(servers or backup or node.backup.has_exports)

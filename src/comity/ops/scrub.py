@@ -155,9 +155,9 @@ class ScrubRun:
         limit_s = DAY_S if timeout_s is None else timeout_s
         deadline = ProgressDeadline(limit_s, time.monotonic(), is_fixed=timeout_s is not None)
         for _ in range(MAX_ROUNDS):
-            before = self._incarnations()
+            before = self._start_counts()
             self._round(deadline)
-            if self._incarnations().items() <= before.items():
+            if self._start_counts().items() <= before.items():
                 break
             self._finished.clear()  # A node has been repaired or has come back.
             if deadline.has_passed(time.monotonic()):
@@ -169,7 +169,7 @@ class ScrubRun:
 
     def _round(self, deadline: ProgressDeadline) -> None:
         """Scrub once, and wait until nothing is in progress or expected."""
-        first, incarnations = ClusterIntegrity.of(self.seen), self._incarnations()
+        first, start_counts = ClusterIntegrity.of(self.seen), self._start_counts()
         started_s = active_s = time.monotonic()
         self._start(first)
         while (now_s := time.monotonic()) < active_s + GRACE_S and not deadline.has_passed(now_s):
@@ -192,7 +192,7 @@ class ScrubRun:
             self.on_progress(min(running, default=100), now)
             if now.is_repairing:
                 active_s = now_s
-            elif not self._incarnations().items() <= incarnations.items():
+            elif not self._start_counts().items() <= start_counts.items():
                 return
             elif running:
                 active_s = now_s
@@ -206,7 +206,7 @@ class ScrubRun:
             self.seen = [NodeStatus(each.node, each.redis, None) for each in self.seen]
         return ClusterIntegrity.of(self.seen)
 
-    def _incarnations(self) -> dict[int, int]:
+    def _start_counts(self) -> dict[int, int]:
         return {each.node: each.status.incarnation for each in self.seen if each.status is not None}
 
     def _start(self, now: ClusterIntegrity) -> None:

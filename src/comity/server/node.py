@@ -415,7 +415,7 @@ class Node:
     ) -> tuple[WalFiles | NoFiles, WriteAheadLog]:
         if self.settings.engine == "memory":
             # No start count is stored, so use the time to keep the batches of different starts apart.
-            return NoFiles(), WriteAheadLog(incarnation=time.time_ns() // 1_000_000)
+            return NoFiles(), WriteAheadLog(start_count=time.time_ns() // 1_000_000)
         # Load the key first, because a directory that was initialized without it can never be encrypted.
         source = self.settings.encryption_key
         master_key = load_master_key(source) if source else b""

@@ -2,8 +2,8 @@
 
 No node accepts a data directory that contradicts its records. A gateway returns by changing the records:
 
-1. The metadata leader rejects its handshake, and commits the new directory with a first incarnation.
-2. Its next handshake is rejected with that incarnation, which it writes to its WAL. It then restarts.
+1. The metadata leader rejects its handshake, and commits the new directory with a first start count.
+2. Its next handshake is rejected with that count, which it writes to its WAL. It then restarts.
 3. It is accepted, and catches up like a new learner.
 
 The role ends in the catalogue before a promotion begins. Step 1 is a compare-and-swap of the catalogue, so it
@@ -90,12 +90,12 @@ class GatewayRoles:
         return self.peers.config.directory in ("", self.metadata.catalogue.directories.get(self.context.node))
 
     def may_serve(self) -> bool:
-        """Return False for a gateway whose role, directory or incarnation the catalogue does not confirm. A
+        """Return False for a gateway whose role, directory or start count the catalogue does not confirm. A
         leader that has never met its predecessor may have accepted it.
         """
         if self.is_unrecorded:
             return self._is_server()
-        first = self.metadata.gateway_incarnations().get(self.context.node)
+        first = self.metadata.gateway_start_counts().get(self.context.node)
         return first is None or (self.context.start_count >= first and self._has_recorded_directory())
 
     # -- at the leader

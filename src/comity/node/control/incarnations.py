@@ -57,9 +57,9 @@ def choose_incarnation(config: HostConfig, wal: WriteAheadLog) -> int:
     A node without a disk or without entropy uses the count.
     """
     if not _has_random_incarnations(config, wal):
-        return wal.incarnation
+        return wal.start_count
     step = 1 + int.from_bytes(blake2b(b"incarnation" + config.entropy).digest()[:STEP_BYTES])
-    incarnation = max(wal.life.incarnation, wal.incarnation) + step
+    incarnation = max(wal.life.incarnation, wal.start_count) + step
     wal.record_life(incarnation)
     return incarnation
 

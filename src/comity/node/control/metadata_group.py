@@ -153,11 +153,11 @@ class MetadataGroup:
     @property
     def gateways(self) -> list[int]:
         """The members that are recorded as gateways."""
-        return sorted(self.gateway_incarnations())
+        return sorted(self.gateway_start_counts())
 
-    def gateway_incarnations(self) -> dict[int, int]:
-        """Return the lowest valid incarnation of each gateway."""
-        return gateways.first_incarnations(self.catalogue, self.members)
+    def gateway_start_counts(self) -> dict[int, int]:
+        """Return the lowest valid start count of each gateway."""
+        return gateways.first_start_counts(self.catalogue, self.members)
 
     def propose(self, after: Catalogue, on_reply: Callable[[list[bytes]], None]) -> None:
         """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to

@@ -397,7 +397,7 @@ class ReplicaFactory:
             backlog_room_bytes=self.jobs.backlog_room_bytes,
             may_stage_resync=lambda: context.format >= WITH_STAGED_RESYNC,
             may_offer_ballots=lambda: context.format >= WITH_PAXOS_CATCH_UP,
-            may_be_old_copy=context.incarnation != context.start_count,
+            may_be_old_copy=context.may_be_old_copy,
             may_record_terms=lambda: context.format >= WITH_COMMITTED_TERMS,
             has_current_views=lambda: self.router.ready,
             silent=None if name == DEFAULT else self.peers.silent,

@@ -14,7 +14,7 @@ import msgspec
 
 from comity.formats import phrases
 from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
-from comity.keyspaces.gateways import INCARNATIONS_PER_DIRECTORY
+from comity.keyspaces.gateways import STARTS_PER_DIRECTORY
 from comity.keyspaces.shut_out import names_lost_state
 from comity.node.groups.directory_checks import DirectoryChecks, Shown
 from comity.node.groups.disk_jobs import StorageJobs
@@ -78,7 +78,7 @@ class PeerListener(Protocol):
         """Handle a new cluster format version."""
 
     def on_readmitted(self) -> None:
-        """Restart this node, which is a gateway and has been given a new range of incarnations."""
+        """Restart this node, which is a gateway and has been given a new range of start counts."""
 
 
 @dataclass(eq=False)
@@ -94,8 +94,8 @@ class Peers:
     """Given a node, its data directory and its join token, returns why it may not join, or "" if it may."""
     listener: PeerListener
     """Receives the events of peer connections."""
-    gateway_incarnations: Callable[[], Mapping[int, int]] = dict
-    """Returns the lowest valid incarnation of each recorded gateway."""
+    gateway_start_counts: Callable[[], Mapping[int, int]] = dict
+    """Returns the lowest valid start count of each recorded gateway."""
     announced_incarnations: dict[int, int] = field(default_factory=dict)
     """The incarnation in each peer's last `IncarnationNotice`."""
 
@@ -140,7 +140,7 @@ class Peers:
         """
         self._handshake_addresses: dict[int, str] = {}
         self.directories = DirectoryChecks(
-            self.context, self.router, self.jobs.wal, self.is_gateway, self.gateway_incarnations
+            self.context, self.router, self.jobs.wal, self.is_gateway, self.gateway_start_counts
         )
         self._join_tokens: dict[int, str] = {}
         """The join token in each peer's last accepted handshake."""
@@ -258,7 +258,7 @@ class Peers:
 
     def is_gateway(self, peer: NodeId) -> bool:
         """Return whether a peer may return with a new data directory, see `control.gateway_roles`."""
-        return peer in self.gateway_incarnations() and not self.shares_charter(peer)
+        return peer in self.gateway_start_counts() and not self.shares_charter(peer)
 
     def _record_directory(self, peer: NodeId, directory: str) -> None:
         if self.directories.record_first_name(peer, directory):
@@ -341,12 +341,12 @@ class Peers:
     @property
     def is_readmitted(self) -> bool:
         """Whether this node's data directory has replaced that of a gateway."""
-        return bool(self.config.directory) and self.context.start_count > INCARNATIONS_PER_DIRECTORY
+        return bool(self.config.directory) and self.context.start_count > STARTS_PER_DIRECTORY
 
-    def _restart_after(self, incarnation: int) -> None:
-        if self.config.joining and self.jobs.wal.incarnation < incarnation:
-            self.jobs.wal.skip_incarnations(incarnation)
-            self.context.log_event("gateway readmitted", incarnation=incarnation + 1)
+    def _restart_after(self, start_count: int) -> None:
+        if self.config.joining and self.jobs.wal.start_count < start_count:
+            self.jobs.wal.skip_start_counts(start_count)
+            self.context.log_event("gateway readmitted", incarnation=start_count + 1)
             self.listener.on_readmitted()
 
     def on_peer_stopped(self, peer: NodeId) -> None:

@@ -35,7 +35,7 @@ class Boot(msgspec.Struct, frozen=True, array_like=True, tag="boot"):
     """A WAL record about the node itself, not about a group. Every segment starts with one."""
 
     incarnation: int
-    """The number of times this node has started, including this start."""
+    """The start count: how often this node has started, including this start."""
     format: int = FIRST
     """The newest format version of any data in the log."""
 
@@ -70,8 +70,8 @@ _boot_encoder = msgspec.msgpack.Encoder()
 _boot_decoder = msgspec.msgpack.Decoder(BootWithProgress | Life)
 
 
-def _unnumbered_boot(incarnation: int) -> bytes:
-    return _boot_encoder.encode(("boot", incarnation))
+def _unnumbered_boot(start_count: int) -> bytes:
+    return _boot_encoder.encode(("boot", start_count))
 
 
 class _Segment(msgspec.Struct, eq=False):
@@ -103,13 +103,13 @@ class Batch(msgspec.Struct, eq=False):
 class WriteAheadLog:
     """The segments of one node's WAL, the records queued for it, and the write in flight."""
 
-    def __init__(self, incarnation: int = 0) -> None:
+    def __init__(self, start_count: int = 0) -> None:
         # The (segment, size) truncations that the I/O driver must do before any write. Size 0 deletes the
         # file.
         self.truncations: list[tuple[str, int]] = []
         self.cipher: RowCipher | None = None
         """The cipher for encryption at rest, or None."""
-        self.incarnation = incarnation
+        self.start_count = start_count
         """The count of starts. From format 15 on, the node's identifiers use `life` instead."""
         self.life = Life()
         self.format = 0
@@ -210,7 +210,7 @@ class WriteAheadLog:
         elif isinstance(boot := _boot_decoder.decode(record), Life):
             self.life = boot
         else:
-            self.incarnation = max(self.incarnation, boot.incarnation)
+            self.start_count = max(self.start_count, boot.incarnation)
             self.format = max(self.format, boot.format)
             self.directories.update(boot.directories)
             self._stored_progress = boot.progress or self._stored_progress
@@ -245,14 +245,14 @@ class WriteAheadLog:
         for segment in self._segments:
             segment.highest_index_by_group.pop(group, None)
 
-    def begin_incarnation(self, default_format: int = 0) -> None:
+    def count_start(self, default_format: int = 0) -> None:
         """Count a start, and make the next write start a new segment that records it.
 
         A log that has recorded no format yet takes `default_format`.
         """
         self.format = self.format or default_format
         if not self.life.is_continued:
-            self.incarnation += 1
+            self.start_count += 1
         self.rotate()
 
     def record_life(self, incarnation: int, is_continued: bool = False) -> None:
@@ -260,9 +260,9 @@ class WriteAheadLog:
         self.life = Life(incarnation, is_continued)
         self.rotate()
 
-    def skip_incarnations(self, last: int) -> None:
-        """Make the next write record that the node's next start has an incarnation above `last`."""
-        self.incarnation = max(self.incarnation, last)
+    def skip_start_counts(self, last: int) -> None:
+        """Make the next write record that the node's next start has a count above `last`."""
+        self.start_count = max(self.start_count, last)
         self.rotate()
 
     def change_format(self, number: int, unnumbered: bool = False) -> None:
@@ -294,7 +294,7 @@ class WriteAheadLog:
             watcher()
         if not self.progress.is_unsaved:
             return []
-        boot = BootWithProgress(self.incarnation, self.format, {}, self.progress.stored())
+        boot = BootWithProgress(self.start_count, self.format, {}, self.progress.stored())
         self.progress.is_unsaved = False
         return [(HOST_GROUP, 0, _boot_encoder.encode(boot))]
 
@@ -304,14 +304,14 @@ class WriteAheadLog:
         """
         records = []
         if progress := self.progress.stored():
-            full = BootWithProgress(self.incarnation, self.format, self.directories, progress)
+            full = BootWithProgress(self.start_count, self.format, self.directories, progress)
             records.append(_boot_encoder.encode(full))
         elif self.directories:
-            boot = BootWithDirectories(self.incarnation, self.format, self.directories)
+            boot = BootWithDirectories(self.start_count, self.format, self.directories)
             records.append(_boot_encoder.encode(boot))
         if self.unnumbered:
-            records.append(_unnumbered_boot(self.incarnation))
-        records = records or [_boot_encoder.encode(Boot(self.incarnation, self.format))]
+            records.append(_unnumbered_boot(self.start_count))
+        records = records or [_boot_encoder.encode(Boot(self.start_count, self.format))]
         if self.life.incarnation:
             records.append(_boot_encoder.encode(self.life))
         return records

@@ -25,7 +25,7 @@ from comity.protocols.gossip.records import (
     encode,
 )
 from comity.protocols.gossip.requests import ClientRequests
-from comity.protocols.gossip.rollback import RollbackCheck
+from comity.protocols.gossip.rollback import PeerWait
 from comity.protocols.gossip.salvage import RETIRED, Salvage
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.staging import Staging
@@ -94,7 +94,7 @@ class GossipCore(RegisterCore):
         )
         """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
         self.broadcast = CausalBroadcast(self.exchange, self.clock)
-        self.rollback = RollbackCheck(self.membership)
+        self.rollback = PeerWait(self.membership)
         self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects, self.rollback)
 
     # -- lifecycle

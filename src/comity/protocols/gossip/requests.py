@@ -9,7 +9,7 @@ from __future__ import annotations
 from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
 from comity.protocols.gossip.records import NODE_MASK
-from comity.protocols.gossip.rollback import RollbackCheck
+from comity.protocols.gossip.rollback import PeerWait
 from comity.protocols.gossip.vectors import Counts, decode_token, dominates
 from comity.replica import (
     CAUSAL,
@@ -44,7 +44,7 @@ class ClientRequests:
     """Executes the operations of this node's clients on the local state."""
 
     def __init__(
-        self, broadcast: CausalBroadcast, pending_acks: PendingAcks, effects: Effects, rollback: RollbackCheck
+        self, broadcast: CausalBroadcast, pending_acks: PendingAcks, effects: Effects, rollback: PeerWait
     ) -> None:
         self.rollback = rollback
         self.broadcast, self.pending_acks, self.effects = broadcast, pending_acks, effects

@@ -16,7 +16,7 @@ from comity.units import SECOND_NS
 PEER_WAIT_NS = 3 * SECOND_NS
 
 
-class RollbackCheck:
+class PeerWait:
     """Tracks which peers a replica has heard since its start, and how many of its writes they can have."""
 
     def __init__(self, membership: Membership) -> None:

@@ -9,7 +9,7 @@ from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, quick, world
 
-_original_begin_incarnation = WriteAheadLog.begin_incarnation
+_original_count_start = WriteAheadLog.count_start
 
 lost_disks = world(quick(), FaultSeries(3200, 3600, lost_disk_episode))
 """A scenario in which a node repeatedly restarts on an empty disk after a power failure."""
@@ -17,7 +17,7 @@ lost_disks = world(quick(), FaultSeries(3200, 3600, lost_disk_episode))
 
 def begin_without_directories(self: WriteAheadLog, default_format: int = 0) -> None:
     """Forget the peers' data directory IDs on restart."""
-    _original_begin_incarnation(self, default_format)
+    _original_count_start(self, default_format)
     self.directories.clear()
 
 
@@ -27,7 +27,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node forgets the data directory IDs of other members when it restarts",
         rule="a member that has lost its state must not vote, even after all nodes have restarted",
         replacements=(
-            (WriteAheadLog, "begin_incarnation", begin_without_directories),
+            (WriteAheadLog, "count_start", begin_without_directories),
             (Peers, "adopt_directories", always(None)),
         ),
         plan=lost_disks,
@@ -37,7 +37,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="wiped-gateway-repeats-incarnations",
         wrong="a gateway on an empty disk counts its incarnations from 1 again",
         rule="a gateway's requests must not share their names with those of its earlier life",
-        replacements=((gateways, "INCARNATIONS_PER_DIRECTORY", 0),),
+        replacements=((gateways, "STARTS_PER_DIRECTORY", 0),),
         queues=True,
     ),
 )

@@ -39,7 +39,7 @@ class Machine(Protocol):
         """The name of the node's data directory; "" in cases without a lost disk."""
 
     @property
-    def incarnation(self) -> int:
+    def start_count(self) -> int:
         """The start count in the node's handshakes."""
 
     def frame_arrived(self, generation: int, source: int, envelopes: Sequence[Envelope]) -> None:
@@ -51,13 +51,13 @@ class Machine(Protocol):
     def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         """Handle the loss of the outgoing connection to `peer`."""
 
-    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def on_handshake(self, generation: int, peer: int, start_count: int, directory: str = "") -> None:
         """Handle the handshake of an incoming connection from `peer`."""
 
     def progress_for(self, peer: int) -> int | None:
         """Return the progress that the node shows in its handshake with `peer`, or None if it is down."""
 
-    def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
+    def handshake_rejection(self, peer: int, start_count: int, directory: str) -> str:
         """Return why the node rejects a connection from `peer` with that data directory, or "" to
         accept it.
         """
@@ -302,7 +302,7 @@ class Network:
             source.link_lost(source.generation, link.target, True)
             self._redial(link, REDIAL_NS)
         elif source.directory and (
-            reason := target.handshake_rejection(link.source, source.incarnation, source.directory)
+            reason := target.handshake_rejection(link.source, source.start_count, source.directory)
         ):
             source.link_refused(link.target, reason)
             self._redial(link, REDIAL_NS)
@@ -310,7 +310,7 @@ class Network:
             link.up = True
             link.dialled = False
             source.link_made(source.generation, link.target)
-            target.on_handshake(target.generation, link.source, source.incarnation, source.directory)
+            target.on_handshake(target.generation, link.source, source.start_count, source.directory)
 
     # -- faults
 

@@ -155,7 +155,7 @@ class Process:
         return self.volume.name
 
     @property
-    def incarnation(self) -> int:
+    def start_count(self) -> int:
         """The start count in the node's handshakes."""
         goes_back = self.case.rollback or self.case.rewind
         if self.host is not None and (self.host.config.gateway or (goes_back and self.directory)):
@@ -507,9 +507,9 @@ class Process:
         if self.host is not None:
             self.deliver(generation, self.host.peers.link_up, peer, self.environment.formats[peer])
 
-    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str = "") -> None:
+    def on_handshake(self, generation: int, peer: int, start_count: int, directory: str = "") -> None:
         formats = self.environment.formats[peer]
-        hello = (peer, f"node{peer}:1", incarnation, directory, formats, "", self._progress_of(peer))
+        hello = (peer, f"node{peer}:1", start_count, directory, formats, "", self._progress_of(peer))
         if self.host is not None:
             if not self.paused:
                 self.volume.on_handshake(peer, self.disk)
@@ -527,17 +527,17 @@ class Process:
         if reason and self.environment.has_intact_disk(peer) and not self.environment.has_forked:
             raise ViolationFound("refusal", f"the disk of node {peer} is intact, but: {reason}", self.number)
 
-    def handshake_rejection(self, peer: int, incarnation: int, directory: str) -> str:
+    def handshake_rejection(self, peer: int, start_count: int, directory: str) -> str:
         if self.host is None:
             return ""
         peers, progress = self.host.peers, self._progress_of(peer)
-        reason = peers.directories.rejection(peer, incarnation, directory, progress)
+        reason = peers.directories.rejection(peer, start_count, directory, progress)
         self._check_refusal(peer, reason)
         if reason and (
             peer in self.case.settings.gateways or peers.directories.is_old_copy(peer, directory, progress)
         ):
             # The node acts on such a handshake.
-            self.on_handshake(self.generation, peer, incarnation, directory)
+            self.on_handshake(self.generation, peer, start_count, directory)
         return reason
 
     def link_refused(self, peer: int, reason: str) -> None:

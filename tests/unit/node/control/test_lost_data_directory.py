@@ -172,7 +172,7 @@ def test_node_that_is_not_a_member_may_change_its_directory():
 @pytest.mark.parametrize("unnumbered", [False, True])
 def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(unnumbered):
     journal, segments = WriteAheadLog(), {}
-    journal.begin_incarnation()
+    journal.count_start()
     journal.change_format(FIRST, unnumbered)
     for node in (2, 3):
         journal.record_directories({node: f"disk {node}"})

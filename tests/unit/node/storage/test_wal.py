@@ -33,7 +33,7 @@ def write(journal: WriteAheadLog, segment_bytes: int = SEGMENT_BYTES, compacted:
 
 def started_wal() -> tuple[WriteAheadLog, Disk]:
     journal, disk = WriteAheadLog.recover([]), Disk()
-    journal.begin_incarnation()
+    journal.count_start()
     first = write(journal)
     assert first is not None
     disk.carry_out(first)
@@ -118,11 +118,11 @@ def test_gated_message_is_released_once_earlier_records_are_durable() -> None:
 
 def test_each_start_has_a_higher_incarnation() -> None:
     journal, disk = started_wal()
-    assert journal.incarnation == 1
+    assert journal.start_count == 1
     for expected in (2, 3):
         journal = WriteAheadLog.recover(disk.segments.items())
-        journal.begin_incarnation()
-        assert journal.incarnation == expected
+        journal.count_start()
+        assert journal.start_count == expected
         first = write(journal)
         assert first is not None
         disk.carry_out(first)

@@ -11,7 +11,7 @@ from tests.unit.protocols.gossip.cluster import MS, Cluster
 
 from comity.protocols.gossip import rollback
 from comity.protocols.gossip.core import GossipCore
-from comity.protocols.gossip.rollback import PEER_WAIT_NS, RollbackCheck
+from comity.protocols.gossip.rollback import PEER_WAIT_NS, PeerWait
 from comity.replica import Answered, NodeId
 
 WAIT_MS = PEER_WAIT_NS // MS
@@ -91,17 +91,17 @@ def test_intact_replica_keeps_its_origin_and_waits_only_for_absent_peers(is_cut_
     assert cluster[1].status()["origin"] == 1
 
 
-def first_peer_ends_the_wait(check: RollbackCheck, now_ns: int, peer: NodeId) -> None:
+def first_peer_ends_the_wait(check: PeerWait, now_ns: int, peer: NodeId) -> None:
     check.withholds_writes = False
     if check.holds_clients:
         check.deadline_ns = now_ns
 
 
-def no_peer_ends_the_wait(check: RollbackCheck, now_ns: int, peer: NodeId) -> None:
+def no_peer_ends_the_wait(check: PeerWait, now_ns: int, peer: NodeId) -> None:
     check.withholds_writes = False
 
 
-def own_counter(check: RollbackCheck) -> int:
+def own_counter(check: PeerWait) -> int:
     return check.metadata.counter
 
 
@@ -116,16 +116,16 @@ KEPT = test_write_right_after_a_rollback_is_kept
 INTACT = test_intact_replica_keeps_its_origin_and_waits_only_for_absent_peers
 OUTNUMBERED = test_rollback_is_noticed_although_writes_in_a_partition_outnumber_the_forgotten
 MUTANTS: dict[str, tuple[Callable[[], None], object, str, object]] = {
-    "clients do not wait": (partial(KEPT, 1), RollbackCheck, "holds_clients", False),
+    "clients do not wait": (partial(KEPT, 1), PeerWait, "holds_clients", False),
     "first peer ends the wait": (
         test_write_waits_for_the_only_peer_that_knows_of_the_rollback,
-        RollbackCheck,
+        PeerWait,
         "on_heard",
         first_peer_ends_the_wait,
     ),
-    "no peer ends the wait": (partial(INTACT, False), RollbackCheck, "on_heard", no_peer_ends_the_wait),
+    "no peer ends the wait": (partial(INTACT, False), PeerWait, "on_heard", no_peer_ends_the_wait),
     "wait has no limit": (partial(INTACT, True), rollback, "PEER_WAIT_NS", 100 * PEER_WAIT_NS),
-    "new writes hide the rollback": (OUTNUMBERED, RollbackCheck, "shared_writes", property(own_counter)),
+    "new writes hide the rollback": (OUTNUMBERED, PeerWait, "shared_writes", property(own_counter)),
     "origin is used again": (partial(KEPT, 2), GossipCore, "reset_replica", reset_without_reports),
 }
 

@@ -18,7 +18,7 @@ class Machine:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.generation = self.incarnation = 1
+        self.generation = self.start_count = 1
         self.listening = True
         self.directory = ""
         self.frames: list[tuple[int, bytes | memoryview]] = []
@@ -33,7 +33,7 @@ class Machine:
     def link_lost(self, generation: int, peer: int, refused: bool) -> None:
         self.links.append(("refused" if refused else "lost", peer))
 
-    def on_handshake(self, generation: int, peer: int, incarnation: int, directory: str) -> None:
+    def on_handshake(self, generation: int, peer: int, start_count: int, directory: str) -> None:
         self.links.append(("introduced", peer))
 
 
