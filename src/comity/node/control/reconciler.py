@@ -247,7 +247,10 @@ class CatalogueReconciler:
 
     @property
     def has_unfinished_work(self) -> bool:
-        """Whether `tick` may have something to do even without a new catalogue."""
+        """Whether `tick` may have something to do even without a new catalogue.
+
+        A new part may need a line here and in `_advance_pending_work`, `_deadline_ns` and `on_timer`.
+        """
         return bool(
             not self.metadata.ready
             or self.acl_lease.awaits_apply
@@ -264,6 +267,8 @@ class CatalogueReconciler:
     def _advance_pending_work(self) -> None:
         """Advance unfinished control plane work: pending catalogue changes, proposing the cluster key, format
         upgrades, recording members' data directory names, and creating configured keyspaces.
+
+        A new part may need a line here and in `has_unfinished_work`, `_deadline_ns` and `on_timer`.
         """
         if self.metadata.pending_changes:
             self._confirmations.probe_peers()
@@ -282,7 +287,10 @@ class CatalogueReconciler:
             self.static_keyspaces.tick()
 
     def _deadline_ns(self) -> int:
-        """Return the earliest deadline of the reconciler and its parts."""
+        """Return the earliest deadline of the reconciler and its parts.
+
+        A new part may need a line here and in `has_unfinished_work`, `_advance_pending_work` and `on_timer`.
+        """
         if self.config.is_dormant:
             return NEVER
         deadline_ns = min(
@@ -316,7 +324,11 @@ class CatalogueReconciler:
         return deadline_ns
 
     def on_timer(self) -> None:
-        """Run the timers of all control components that are due."""
+        """Run the timers of all control components that are due.
+
+        A new part may need a line here and in `has_unfinished_work`, `_advance_pending_work` and
+        `_deadline_ns`.
+        """
         now = self.context.now_ns
         if now >= self.heartbeats.deadline_ns:
             self.heartbeats.on_timer(self.metadata.ready)

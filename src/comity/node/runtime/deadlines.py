@@ -4,6 +4,17 @@ Work is ahead of a request if it was queued no later. So a request can wait in a
 it times out if its shard has stopped, or if it was lost while later requests succeed.
 
 A request that waits outside a group, or that has come from another queue, counts only `SteadyProgress`.
+
+An example, with a timeout of 5 s. Work that was queued at 1 s completes at 4 s, and work that was queued at
+3 s completes at 6 s. `Deadlines` then has the pairs (1, 4) and (3, 6):
+
+    Request arrived at    Last advance ahead of it    It times out at
+    0.5 s                 none                         5.5 s
+    2 s                   4 s                          9 s
+    3.5 s                 6 s                          11 s
+
+If work that was queued at 0.8 s advances at 7 s, (0.8, 7) replaces both pairs. That work is ahead of every
+request that they were ahead of, and its advance is later. This keeps both halves of the pairs in order.
 """
 
 from __future__ import annotations
@@ -17,7 +28,9 @@ from comity.units import MILLISECOND_NS, SECOND_NS
 SHORT_WAIT_NS = 50 * MILLISECOND_NS
 """Work that took less than this is ignored, because it would postpone no deadline by more."""
 STEADY_NS = SECOND_NS
-"""A queue is slow if it keeps moving for this long, or for a quarter of a short deadline."""
+"""A queue is slow if it keeps moving for this long, which is longer than the burst after a failover. A short
+timeout lowers this to a quarter of itself, so that the queue counts well before a request behind it is late.
+"""
 
 
 class Clock(Protocol):
@@ -42,7 +55,9 @@ class Deadlines:
         self._queued_ns: list[int] = []
         """When each piece of work that has recently advanced was queued, in ascending order."""
         self._advanced_ns: list[int] = []
-        """When each of them advanced, also in ascending order."""
+        """When each of them advanced, also in ascending order. The pairs are kept as two lists because
+        `started_ns` searches by the first half, and `late_ns` by the second.
+        """
         self.timed_out_ns = -NEVER
         """When a request last timed out. The group resets this at any sign that it works again."""
         self._read_timed_out_ns = -NEVER
@@ -57,6 +72,8 @@ class Deadlines:
             return
         superseded = bisect_left(queued, queued_ns)
         queued[superseded:], advanced[superseded:] = [queued_ns], [now_ns]
+        # An advance that is one timeout old postpones no ordinary deadline. The second is a margin for
+        # callers of `late_ns` that wait longer.
         outdated = bisect_left(advanced, now_ns - 2 * self._clock.request_timeout_ns)
         del queued[:outdated], advanced[:outdated]
         if self._parent is not None:
@@ -76,7 +93,11 @@ class Deadlines:
         return min(limit_ns, self._queued_ns[recent] - 1) if recent < len(self._queued_ns) else limit_ns
 
     def on_timeout(self, affects_reads: bool) -> None:
-        """Record that a request has timed out. That shows no stall if later requests still advance."""
+        """Record that a request has timed out. That shows no stall if later requests still advance.
+
+        Only an advance in the second half of its wait counts. One in the first half may have been the last
+        before the group stopped.
+        """
         if self._clock.now_ns - max(self._advanced_ns, default=-NEVER) < self._clock.request_timeout_ns // 2:
             return
         self.timed_out_ns = self._clock.now_ns
@@ -84,7 +105,10 @@ class Deadlines:
             self._read_timed_out_ns = self.timed_out_ns
 
     def is_stalled(self, for_reads: bool = False) -> bool:
-        """Return whether a request has just timed out, so that those behind it need not wait in turn."""
+        """Return whether a request has just timed out, so that those behind it need not wait in turn.
+
+        That holds for one timeout, by when all that were waiting then would have timed out too.
+        """
         since_ns = min(self.timed_out_ns, self._read_timed_out_ns) if for_reads else self.timed_out_ns
         return self._clock.now_ns - since_ns < self._clock.request_timeout_ns
 

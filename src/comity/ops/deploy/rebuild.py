@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 
@@ -20,27 +21,53 @@ from comity.server.certificates import NODE
 from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE
 
 
+class Stage(Enum):
+    """Where an earlier rebuild of a node has stopped. No file records that, so `_stage_of` infers it."""
+
+    NOT_BEGUN = auto()
+    """The host's `successor.json` does not name the newest member in its place, so every step is due, with
+    a further ID. The same holds after a complete rebuild, if the node has failed again or `--force` is given.
+    """
+    INVITED = auto()
+    """The successor is a member beside its predecessor. It has yet to start, catch up or take over."""
+    TAKEN_OVER = auto()
+    """The successor is healthy and alone in its place, but a predecessor's certificate is still valid."""
+    REVOKED = auto()
+    """At most the closing steps are left. They are harmless to repeat."""
+
+
+def _stage_of(survey: Survey, node: Node, successor_id: int, issued: list[int], *, force: bool) -> Stage:
+    if successor_id != node.id:
+        return Stage.NOT_BEGUN
+    if len(survey.in_place_of(node)) > 1:
+        return Stage.INVITED
+    if not survey.state.is_healthy(node.id):
+        return Stage.NOT_BEGUN
+    if any(services.has_certificate(survey.deployment, each) for each in issued if each < node.id):
+        return Stage.TAKEN_OVER
+    return Stage.NOT_BEGUN if force else Stage.REVOKED
+
+
 def plan_rebuild(
     deployment: Deployment, node: int, *, force: bool = False, package: Path | None = None
 ) -> Plan:
     """Plan to give a node a new ID on the same host, and to copy its data from the others. With `force`, the
-    node may be healthy.
+    node may be healthy. An interrupted rebuild continues from its `Stage`.
+
+    A node's *place* is its first ID, which its settings keep. Each rebuild adds `REBUILD_ID_STEP` to the ID.
     """
     survey = Survey.of(deployment)
     old = _reachable_server(survey, node)
     facts = checks.check_host(deployment, old, may_be_blank=True)
-    lineage = [each.id for each in survey.in_place_of(old)]
+    lineage = [each.id for each in survey.in_place_of(old)]  # The place's members, oldest first.
     if lineage[0] not in all_hosts(deployment.pki):
         refuse(f"{deployment.path} has no record of {old}; {checks.OUTDATED_ADVICE}")
-    earlier = lineage_of(deployment.pki, lineage[0])
-    place, is_healthy = (
-        node_settings.configured_id(facts.node.settings) or earlier[0],
-        survey.state.is_healthy(old.id),
-    )
-    is_unrevoked = any(services.has_certificate(deployment, each) for each in earlier if each < old.id)
-    is_unfinished = len(lineage) > 1 or (is_healthy and (is_unrevoked or not force))
+    issued = lineage_of(deployment.pki, lineage[0])  # All its IDs that have had a certificate.
+    place = node_settings.configured_id(facts.node.settings) or issued[0]
+    is_healthy = survey.state.is_healthy(old.id)
+    stage = _stage_of(survey, old, facts.node.successor_id, issued, force=force)
     plan, new = Plan(""), old
-    if facts.node.successor_id != old.id or not is_unfinished:
+    if stage is Stage.NOT_BEGUN:
         if is_healthy:
             _check_healthy(deployment, old, force=force)
         deployment.cluster.require_majority_without(lineage)
@@ -66,12 +93,12 @@ def plan_rebuild(
     def watch() -> str:
         return failure_among([new])
 
-    if new != old or not is_healthy:
+    if stage is Stage.NOT_BEGUN or not is_healthy:
         plan.add(f"start {new}", partial(_start, deployment, new, nodes))
     plan.add(f"wait until node {new.id} has the data and votes", partial(_catch_up, deployment, place, new))
 
     def revoke() -> None:
-        services.revoke_nodes(deployment, [each for each in (*earlier, *lineage) if each < new.id])
+        services.revoke_nodes(deployment, [each for each in (*issued, *lineage) if each < new.id])
         services.deliver_certificates(deployment, [*others, new])
 
     plan.add("revoke the old certificate on all nodes", revoke)
@@ -79,7 +106,7 @@ def plan_rebuild(
     plan.add("write and read through each node", lambda: deployment.cluster.verify(down, watch))
     _plan_backup(plan, survey, old)
     plan.result = f"node {place} is rebuilt, and is now {new}"
-    if new == old and len(lineage) == 1 and not is_unrevoked:
+    if stage is Stage.REVOKED:
         plan.result = f"{new} is healthy since its last rebuild; pass --force to rebuild it again"
     return plan
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from comity.simulator.mutants.mutation import Mutant, always
+from comity.store.engines.layout import EXPIRES_MS
 from comity.store.machine.state_machine import StateMachine
 from comity.store.state.context import CommandContext
 
@@ -15,9 +16,9 @@ def put_keeping_earlier_entry(self: CommandContext, key: bytes, data: Any, expir
     """Leave a replica's expiry index as it was if the key's TTL grows."""
     old = self.cell(key) if type(self) is CommandContext else None
     _put(self, key, data, expires_ms)
-    if old and 0 < old[2] < expires_ms:
+    if old and 0 < old[EXPIRES_MS] < expires_ms:
         self.expiry.remove(expires_ms, key)
-        self.expiry.add(old[2], key)
+        self.expiry.add(old[EXPIRES_MS], key)
 
 
 def fixed_quota(self: StateMachine, stamp_ms: int) -> int:

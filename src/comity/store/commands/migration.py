@@ -97,7 +97,9 @@ def field_deadlines_ms(encoded_part: bytes) -> list[int]:
 
 def copy_events(change: KeyChange) -> list[str]:
     """The `Command.event` of a command that stores a copy. That of a string is "set", paged or not."""
-    return change.events("restore" if as_string(change.now[0] or change.before[0]) is None else SET_EVENT)
+    return change.events(
+        "restore" if as_string(change.now[VALUE] or change.before[VALUE]) is None else SET_EVENT
+    )
 
 
 def as_element_commands(args: list[bytes], *, any_size: bool = False) -> list[list[bytes]]:

@@ -12,6 +12,7 @@ from comity.formats.versions import FIRST, WITH_CHANGE_FEED
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
 from comity.store.compat.arguments import integer
+from comity.store.engines.layout import VALUE
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 
@@ -67,7 +68,7 @@ def arrive(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 def _arrive_events(change: KeyChange) -> list[str]:
-    is_new = change.before[0] is None and change.now[0] is not None
+    is_new = change.before[VALUE] is None and change.now[VALUE] is not None
     return [*filter(None, ("new" if is_new else "", change.args[5].decode("latin-1")))]
 
 

@@ -127,7 +127,7 @@ class KeyedStore:
 
     def _put(self, key: bytes, value: bytes | None) -> None:
         old = self._cells.store(key, ABSENT if value is None else (value, self.applied + 1, 0))
-        self._key_count += (value is not None) - (old[0] is not None)
+        self._key_count += (value is not None) - (old[VALUE] is not None)
 
     def walk(self, position: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (hash, key, value) in hash order, starting at the hash `position`."""

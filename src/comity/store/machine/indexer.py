@@ -108,11 +108,11 @@ class Indexer(Relay):
     # -- changes
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
-        is_collection = now[0].__class__ is Value or before[0].__class__ is Value
+        is_collection = now[VALUE].__class__ is Value or before[VALUE].__class__ is Value
         if is_collection and (numbers := self._context.search_indexes.numbers_for(key)):
-            if now[0].__class__ is Value:
+            if now[VALUE].__class__ is Value:
                 self._context.search_indexes.written.update(numbers)
-            self._before_by_key.setdefault(key, before[0])
+            self._before_by_key.setdefault(key, before[VALUE])
         if self.local.enabled:
             self.local.touch(key, before, now)
 

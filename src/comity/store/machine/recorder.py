@@ -18,7 +18,7 @@ from comity.store.command_table import INTERNAL, TABLE, find
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, PLACEHOLDER_EVENT
-from comity.store.engines.layout import ABSENT
+from comity.store.engines.layout import ABSENT, EXPIRES_MS, VALUE
 from comity.store.feed.records import (
     FLUSH,
     MAX_ENTRY_VALUE_BYTES,
@@ -136,27 +136,27 @@ class Recorder(Relay):
         events, now_ms = self._events, self._context.now_ms
         fixed_name = _FIXED_NAMES.get(args[0])
         for key, (before, now) in touched.items():
-            if 0 < before[2] <= now_ms:
+            if 0 < before[EXPIRES_MS] <= now_ms:
                 events.append((b"expired", key, NO_TYPE, 0, None))
                 before = ABSENT  # noqa: PLW2901 - the command found no key
-            data = now[0]
-            if data is None and before[0] is None:
+            data = now[VALUE]
+            if data is None and before[VALUE] is None:
                 continue
             op = (
                 fixed_name if fixed_name and data is not None else _name_of(KeyChange(args, key, before, now))
             )
             if data is None:
-                events.append((op, key, NO_TYPE, now[2], None))
+                events.append((op, key, NO_TYPE, now[EXPIRES_MS], None))
             elif data.__class__ is not bytes:
                 value_of = _EVENT_VALUES.get(data.kind.number)
                 if value := value_of(data, min(MAX_VALUE_BYTES, self._value_room)) if value_of else None:
                     self._value_room -= len(value)
-                events.append((op, key, data.kind.name, now[2], value))
+                events.append((op, key, data.kind.name, now[EXPIRES_MS], value))
             elif len(data) > MAX_VALUE_BYTES or len(data) > self._value_room:
-                events.append((op, key, _STRING, now[2], None))
+                events.append((op, key, _STRING, now[EXPIRES_MS], None))
             else:
                 self._value_room -= len(data)
-                events.append((op, key, _STRING, now[2], data))
+                events.append((op, key, _STRING, now[EXPIRES_MS], data))
 
     def end_entry(self) -> bool:
         """Store the events of the entry that has been applied, adopt its settings, and trim. Return whether
@@ -190,7 +190,7 @@ def _name_of(change: KeyChange) -> bytes:
     if args is EXPIRED:
         return b"hexpired"  # A key that has expired as a whole does not get here.
     if args is _REWOUND:
-        return b"hexpire" if change.before[2] == change.now[2] else b"expire"
+        return b"hexpire" if change.before[EXPIRES_MS] == change.now[EXPIRES_MS] else b"expire"
     entry = find(args[0]) or INTERNAL[args[0].upper()]
     names = change.events(entry.event) if isinstance(entry.event, str) else entry.event(change)
     name = next((each for each in names if each and each != "new"), "")

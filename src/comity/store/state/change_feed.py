@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from comity.store.engines.layout import Cell
+from comity.store.engines.layout import EXPIRES_MS, VALUE, Cell
 from comity.store.state.probe_keys import is_probe_key
 
 Touched = dict[bytes, tuple[Cell, Cell]]
@@ -34,9 +34,9 @@ class KeyChange(NamedTuple):
 
     def events(self, name: str, then: str = "") -> list[str]:
         """Return the event `name` with those that it implies, and `then` if the key still exists."""
-        existed = self.before[0] is not None
-        if self.now[0] is not None:
-            then = "expire" if name == SET_EVENT and self.now[2] else then
+        existed = self.before[VALUE] is not None
+        if self.now[VALUE] is not None:
+            then = "expire" if name == SET_EVENT and self.now[EXPIRES_MS] else then
             return [*([] if existed else ["new"]), *filter(None, (name, then))]
         only_deletes = name in (SET_EVENT, "del", "expire") or name.endswith("store")
         return [*([] if only_deletes else [name]), *(["del"] if existed and name != "rename_from" else [])]

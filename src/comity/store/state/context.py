@@ -435,7 +435,7 @@ class CommandContext(WriteBackCache):
         """
         if expires_ms and expires_ms <= self.now_ms and not self.keeps_expired_copies:
             old = self._remove(key)
-            if data.__class__ is not bytes and not _is_same_value(data, old[0]):
+            if data.__class__ is not bytes and not _is_same_value(data, old[VALUE]):
                 self.discard(data)
             self.deletions.record(key, self.index, self.index, self.format)
             return
@@ -548,7 +548,7 @@ class CommandContext(WriteBackCache):
     def hide_from_watch(self, key: bytes, before: Cell | None) -> None:
         """Make WATCH ignore the write that has just replaced a key's record `before`."""
         if before is not None and self.format >= WITH_EXACT_WATCHES and (cell := self.dirty.get(key)):
-            self.dirty[key] = cell[VALUE], unwatched_version(before[1], self.index), cell[EXPIRES_MS]
+            self.dirty[key] = cell[VALUE], unwatched_version(before[VERSION], self.index), cell[EXPIRES_MS]
 
     def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
@@ -583,7 +583,7 @@ class CommandContext(WriteBackCache):
         collection's B-tree nodes are not freed.
         """
         old = self.dirty.get(key) or self.load(key)
-        data = old[0]
+        data = old[VALUE]
         if data is not None:
             if data.__class__ is not bytes:
                 if forgets:
@@ -593,18 +593,18 @@ class CommandContext(WriteBackCache):
             self.keys -= 1
             if self.ordered_index is not None:
                 self.ordered_index.remove(key)
-            if old[2]:
-                self.expiry.remove(old[2], key)
+            if old[EXPIRES_MS]:
+                self.expiry.remove(old[EXPIRES_MS], key)
             self.store(key, ABSENT)
         return old
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return True if it existed and had not expired."""
         old = self._remove(key)
-        if old[0] is None:
+        if old[VALUE] is None:
             return False
         self._record_deletion(key, old)
-        return not 0 < old[2] <= self.now_ms
+        return not 0 < old[EXPIRES_MS] <= self.now_ms
 
     def has_expired_data(self) -> bool:
         """Return whether a key or hash field has expired and is not reclaimed yet."""
@@ -630,7 +630,7 @@ class CommandContext(WriteBackCache):
         """Delete expired keys that have already been taken out of the expiry index."""
         for key in keys:
             old = self.store(key, ABSENT)
-            data = old[0]
+            data = old[VALUE]
             if data.__class__ is not bytes:
                 self._free_value(key, data)
                 if data.kind.may_be_empty:
@@ -687,7 +687,7 @@ class CommandContext(WriteBackCache):
 
     def _record_deletion(self, key: bytes, old: Cell) -> None:
         """Record for WATCH that a key's record `old` was deleted. That is no change if it had expired."""
-        changed_at = old[1] & INDEX_MASK if 0 < old[2] <= self.now_ms else self.index
+        changed_at = old[VERSION] & INDEX_MASK if 0 < old[EXPIRES_MS] <= self.now_ms else self.index
         self.deletions.record(key, self.index, changed_at, self.format)
 
     def complete_flush(self, engine: Engine) -> None:

@@ -215,7 +215,7 @@ class WriteBackCache:
         dirty = self.dirty.get(key)
         old = dirty or self.flushing.get(key) or self.hot.get(key) or self._read_through(key)
         data = cell[VALUE]
-        before = old[0]
+        before = old[VALUE]
         # The sizes are those of the records. The weights are those of `weight_of`, less the key's own.
         if data.__class__ is bytes:
             size = weight = len(data)

@@ -16,6 +16,7 @@ from comity.store.compat.arguments import (
     syntax_error,
 )
 from comity.store.compat.replies import bulk
+from comity.store.engines.layout import EXPIRES_MS
 from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
@@ -156,5 +157,5 @@ def increx(ctx: CommandContext, args: list[bytes]) -> bytes:
 def increx_events(change: KeyChange) -> list[str]:
     """The `Command.event` of INCREX."""
     name = "incrbyfloat" if b"BYFLOAT" in map(bytes.upper, change.args[2:]) else "incrby"
-    ttl_event = "expire" if change.now[2] else "persist"
-    return change.events(name, "" if change.now[2] == change.before[2] else ttl_event)
+    ttl_event = "expire" if change.now[EXPIRES_MS] else "persist"
+    return change.events(name, "" if change.now[EXPIRES_MS] == change.before[EXPIRES_MS] else ttl_event)
