@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import ModuleType
+
 from msgspec.structs import replace
 
 from comity.node.control import acceptance
@@ -42,7 +44,9 @@ def ignore_acceptance(state: acceptance.State, *_: object) -> acceptance.Step:
     return state, []
 
 
-def _mutant(name: str, wrong: str, rule: str, owner: object, attribute: str, value: object) -> Mutant:
+def _mutant(
+    name: str, wrong: str, rule: str, owner: type | ModuleType, attribute: str, value: object
+) -> Mutant:
     return Mutant(
         name=name, wrong=wrong, rule=rule, replacements=((owner, attribute, value),), rollbacks=True
     )
