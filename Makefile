@@ -51,7 +51,7 @@ help:
 	@echo "make docs-generate  regenerate the manual's tables and pictures"
 	@echo "make mutants        record a catching seed for each mutant that has none, or a stale one (10 minutes)"
 	@echo "make reach          measure the share of the conditions that guard data which generated runs trigger (15 minutes)"
-	@echo "make guards         disable 100 random conditions that guard data, and see which the tests catch (SEED=1; after make reach, 15 minutes)"
+	@echo "make guards         see which mutants of a drawn and labelled sample the tests catch (SEED=1; see CONTRIBUTING.md)"
 	@echo "make compatibility  run Valkey's test suite from the checkout VALKEY=path, and update its page"
 	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (a day or more; with SEEDS=40, over an hour)"
 	@echo "make evidence-raft  update that page for the default mode alone (RAFT_SEEDS=200; 25 minutes)"
@@ -181,6 +181,7 @@ evidence: setup
 	$(SIMULATE) --all > results/seeds-all.json
 	$(SIMULATE) --replication byzantine --nodes 4 --byzantine 1 > results/seeds-byzantine.json
 	$(SIMULATE) --replication engine > results/seeds-engine.json
+	$(SIMULATE) --combined > results/seeds-combined.json
 	$(BIN)/python -m tools.docs.evidence results/seeds-*.json
 	if [ $(SEEDS) -lt $(RAFT_SEEDS) ]; then $(MAKE) evidence-raft; fi
 	$(MAKE) mutants
@@ -195,6 +196,7 @@ reach: setup
 	$(BIN)/python -m tools.docs.evidence
 
 guards: setup
+	-$(BIN)/python -m tools.guards reach --seed $(SEED)
 	$(BIN)/python -m tools.guards sample --seed $(SEED) $(ARGS)
 
 figures: setup

@@ -5,6 +5,9 @@
 
 A seed that still catches its mutant stays. Otherwise the first catching seed replaces it. The seeds are in
 src/comity/simulator/mutants/seeds.json; `tests/simulation/test_mutants.py` starts from them.
+
+A run of all mutants is recorded for the evidence page, and resumes if it is interrupted. A run of some is
+recorded as a later one. Neither is recorded while the source has changes that are not committed.
 """
 
 from __future__ import annotations
@@ -12,16 +15,20 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from fnmatch import filter as matching
 from pathlib import Path
+
+from tools import provenance
+from tools.docs import named_mutants
 
 from comity.simulator.campaign import MutantSearch, cores, hunt
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.mutants import MUTANTS
-from comity.workers import spread
+from comity.workers import Unfinished, spread
 
 SEEDS = Path(__file__).parents[1] / "src" / "comity" / "simulator" / "mutants" / "seeds.json"
+PROGRESS = Path(__file__).parents[1] / "results" / "mutants.json"
 
 
 def failure_of(hunted: MutantSearch) -> str:
@@ -50,8 +57,45 @@ def write(seeds: dict[str, tuple[int, str]]) -> None:
     draft.replace(SEEDS)
 
 
+def searches(names: list[str], jobs: int) -> Iterator[tuple[str, dict]]:
+    """Yield each mutant's result, and update its seed. A mutant that is not caught loses its seed."""
+    known = {mutant.name for mutant in MUTANTS}
+    seeds, left = {name: found for name, found in catching_seeds().items() if name in known}, set(names)
+    try:
+        for hunted in spread(search, names, jobs=jobs):
+            name, before = hunted.mutant, seeds.pop(hunted.mutant, None)
+            if hunted.seed is not None and hunted.violation is not None:
+                seeds[name] = hunted.seed, hunted.violation.kind
+                if seeds[name] != before:
+                    print(f"{name}: {hunted.violation.kind}, seed {hunted.seed}", flush=True)
+            write(seeds)
+            left.remove(name)
+            failure = failure_of(hunted)
+            yield name, {"failure": failure} if failure else {"seed": hunted.seed}
+    except Unfinished as error:
+        print(error, flush=True)
+        yield from ((name, {"failure": "the search did not finish"}) for name in sorted(left))
+
+
+def _origin() -> dict[str, str] | None:
+    try:
+        return provenance.stamp()
+    except SystemExit:
+        print("This run is not recorded, because the source has changes that are not committed.", flush=True)
+        return None
+
+
+def _resumed(origin: dict[str, str]) -> dict:
+    """The record of an interrupted run of this source, or else an empty one."""
+    record = named_mutants.read(PROGRESS)
+    if record and provenance.is_current(record["commit"]):
+        print(f"Resuming after {len(record['results'])} mutants.", flush=True)
+        return record
+    return origin | {"results": {}, "reruns": {}}
+
+
 def main(arguments: Sequence[str]) -> int:
-    """Update the seeds, and return 1 if a mutant is not caught. Such a mutant loses its seed."""
+    """Update the seeds and the record, and return 1 if a mutant is not caught."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("patterns", nargs="*", default=["*"], help="names of mutants, with * as a wildcard")
     parser.add_argument("--jobs", default="auto", help="the number of processes")
@@ -60,20 +104,23 @@ def main(arguments: Sequence[str]) -> int:
     if unknown := [pattern for pattern in options.patterns if not matching(known, pattern)]:
         parser.error(f"no mutant matches {', '.join(unknown)}")
     names = sorted({name for pattern in options.patterns for name in matching(known, pattern)})
-    seeds = {name: found for name, found in catching_seeds().items() if name in known}
-    failures = 0
-    for hunted in spread(search, names, jobs=cores() if options.jobs == "auto" else int(options.jobs)):
-        name, before = hunted.mutant, seeds.pop(hunted.mutant, None)
-        if hunted.seed is not None and hunted.violation is not None:
-            seeds[name] = hunted.seed, hunted.violation.kind
-            if seeds[name] != before:
-                print(f"{name}: {hunted.violation.kind}, seed {hunted.seed}", flush=True)
-        if failure := failure_of(hunted):
-            failures += 1
-            print(f"{name}: FAILED: {failure}", flush=True)
-        write(seeds)
-    print(f"{len(names) - failures} of {len(names)} mutants caught")
-    return 1 if failures else 0
+    is_complete, origin = len(names) == len(known), _origin()
+    record = origin and (_resumed(origin) if is_complete else named_mutants.read(named_mutants.RECORD))
+    results = dict(record["results"]) if record and is_complete else {}
+    jobs = cores() if options.jobs == "auto" else int(options.jobs)
+    for name, result in searches([name for name in names if name not in results], jobs):
+        results[name] = result
+        if "failure" in result:
+            print(f"{name}: FAILED: {result['failure']}", flush=True)
+        if record:
+            record["results" if is_complete else "reruns"][name] = result | {"commit": origin["commit"]}
+            named_mutants.write(PROGRESS if is_complete else named_mutants.RECORD, record)
+    if record and is_complete:
+        named_mutants.write(named_mutants.RECORD, record)
+        PROGRESS.unlink()
+    missed = sorted(name for name, result in results.items() if "failure" in result)
+    print(f"{len(names) - len(missed)} of {len(names)} mutants caught", *missed, sep="\nmissed: ")
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@
 
 Each file is the output of one command in `COMMANDS`, run on the current commit. The script merges the results
 into evidence.json, where a new result replaces the earlier one for the same mode, and then writes the page.
-The figures on mutants are those that `make mutants` has recorded, and the files in samples/.
+The figures on mutants are in named_mutants.json, which `make mutants` writes, and in samples/.
 Those on reach are in reach.json, which `make reach` writes.
 The page is left as it is from `FIRST_KEPT_HEADING` on.
 """
@@ -18,11 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tools.docs import random_mutants
-from tools.guards import shares
+from tools.docs import named_mutants, random_mutants
+from tools.guards import areas, shares
 from tools.provenance import stamp
 
-from comity.simulator.coverage import catching_seeds
 from comity.simulator.mutants import MUTANTS
 from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
@@ -38,11 +37,15 @@ DEFAULT_RUN = re.compile(
     r"--replication raft --nodes 5 --start-seed \d+ --seeds \d+ --seconds \S+ --rate \d+"
 )
 """The options of a run of the default mode with all its workloads and faults."""
+COMBINED = "raft --combined"
+"""The row of the combined workload."""
+LEVELS = {name: mode.level for name, mode in MODES.items()} | {COMBINED: MODES["raft"].level}
 FIELDS = ("seeds", "passed", "simulated_ms", "faults", "operations", "restarts")
 
 COMMANDS = """\
 comity simulate --all --seeds N --json
 comity simulate --seeds N --json
+comity simulate --combined --seeds N --json
 comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds N --json
 comity simulate --replication engine --seeds N --json"""
 
@@ -61,19 +64,19 @@ tests, not formal proofs. `make evidence` generates the results from the output 
 Each seed simulates one cluster with its own faults and workload. A seed passes if its history satisfies the
 mode's consistency level and the cluster recovers. Clusters have five nodes, except that `byzantine` clusters
 have four, one of them Byzantine. `engine` runs against a simulated external backend.
+`--combined` runs transactions, migrations and flushes beside a backup.
 
 | Mode | Consistency | Seeds passed | Virtual hours | Faults injected | Operations | Commit \
-| Mutants with a catching seed |
+| Mutants caught |
 |---|---|--:|--:|--:|--:|---|--:|
 """
 
 MUTANT_HEAD = """
 [Mutants](../verifying/simulator.md#mutation-testing) are deliberate bugs. They are counted per protocol, so
 `primary-backup` and `quorum` include those of their variants. `raft` includes the mutants of shared code.
-Their seeds were recorded at various commits.
 """
 
-REACH_HEAD = """
+REACH_HEAD = f"""
 ## Reach of generated runs
 
 `make reach` counts the conditions that guard data, and those that a generated run triggers: an `if` is taken,
@@ -81,21 +84,28 @@ or an operand decides its `and` or `or`. It runs fixed seeds of each workload of
 generators in `tests/`, such as the lives of replicated objects and of deployments. Tests of single examples
 do not count. A nightly job fails if a share falls below its percentage here. Whether a test notices that a
 triggered condition is wrong is measured by [random mutants](#random-mutants).
+
+The areas leave out {areas.LEFT_OUT}.
 """
 
 
 def merge(found: dict[str, Any], result: dict[str, Any], origin: dict[str, str]) -> None:
     """Add the output of one command to `found`. Raises `ValueError` for any other output."""
     # The protocol of a single run does not tell a mode from its variants.
-    is_single = result.get("protocol") in SEPARATE or DEFAULT_RUN.fullmatch(result.get("options", ""))
-    rows = {result["protocol"]: result} if is_single else result
-    if not rows or not rows.keys() <= MODES.keys():
+    options = result.get("options", "")
+    if result.get("protocol") in SEPARATE or DEFAULT_RUN.fullmatch(options):
+        rows = {result["protocol"]: result}
+    elif DEFAULT_RUN.fullmatch(options.removesuffix(" --combined")):
+        rows = {COMBINED: result}
+    else:
+        rows = result
+    if not rows or not rows.keys() <= LEVELS.keys():
         raise ValueError(f"expected the output of one of these commands:\n{COMMANDS}")
     for mode, row in rows.items():
-        found["seeds"][mode] = {"level": MODES[mode].level, **{name: row[name] for name in FIELDS}, **origin}
+        found["seeds"][mode] = {"level": LEVELS[mode], **{name: row[name] for name in FIELDS}, **origin}
 
 
-def _mode_row(mode: str, found: dict[str, Any]) -> str:
+def _mode_row(mode: str, found: dict[str, Any], record: dict[str, Any] | None) -> str:
     figures = ["not recorded", "", "", "", ""]
     if row := found["seeds"].get(mode):
         figures = [
@@ -105,10 +115,8 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
             f"{sum(row['operations'].values()):,}",
             row["commit"],
         ]
-    names = [mutant.name for mutant in MUTANTS if mutant.protocol == mode]
-    caught = sum(name in catching_seeds() for name in names)
-    mutants = f"{caught} of {len(names)}" if names else ""
-    return f"| `{mode}` | {MODES[mode].level} | {' | '.join(figures)} | {mutants} |\n"
+    mutants = named_mutants.cell(record, [mutant.name for mutant in MUTANTS if mutant.protocol == mode])
+    return f"| `{mode}` | {LEVELS[mode]} | {' | '.join(figures)} | {mutants} |\n"
 
 
 def _reach_section(reach: dict[str, Any] | None) -> str:
@@ -119,7 +127,9 @@ def _reach_section(reach: dict[str, Any] | None) -> str:
 
 def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
-    text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
+    record = named_mutants.read(named_mutants.RECORD)
+    text = HEAD + "".join(_mode_row(mode, found, record) for mode in sorted(LEVELS)) + MUTANT_HEAD
+    text += named_mutants.summary(record, [mutant.name for mutant in MUTANTS])
     text += _reach_section(shares.published())
     text += random_mutants.section(random_mutants.published())
     current = PAGE.read_text()

@@ -1,70 +1,119 @@
-"""The evidence page's section on the samples of `make guards`, from the labelled files in samples/."""
+"""The evidence page's section on the latest sample of `make guards` in samples/."""
 
 import json
 from collections import Counter
 from pathlib import Path
 
+from tools.guards.samples import TIME_SHARES
+
 SAMPLES = Path(__file__).parent / "samples"
-MISSED = ("survived", "never triggered", "out of time")
-LABELS = ("harmful", "harmless", "unclear")
+CAUGHT = ("caught", "hung")
+LABELS = {"data": "Harms data", "service": "Harms only service", "harmless": "Harmless"}
+STAGES = {"generated": "Generated runs alone", "related": "Related tests"}
+# The percentage of the mutants that harm data which each stage should catch.
+GOALS = {"generated": 70, "related": 95}
 
 METHOD = """
 ## Random mutants
 
-The simulator's mutants are chosen, so they show only the bugs that someone has thought of.
-`make guards` instead draws a seeded sample of the conditions in Raft,
-the log and its recovery, deduplication, transactions, migration, backup and restore, the backends and the
-ledger of replicated objects. It disables one at a time: an `if` is never taken, or an operand of `and` or
-`or` is ignored.
+The simulator's mutants are chosen, so they show only the bugs that someone has thought of. `make guards`
+instead tries a seeded sample from the areas above. Half are disabled conditions. A quarter are wrong
+operands: a comparison's boundary, a missing `+ 1`, `min` for `max`, or another variable. A quarter are
+dropped statements. Each is model-labelled before it runs, with reasons in `tools/docs/samples/`.
 
-A first pass records which related tests trigger each condition, by giving it the value that its mutant
-lacks. Those tests, and the generated runs that trigger it, then run against the mutant, cheapest first.
-It is caught if a test fails or hangs, and
-passes without it. Both steps have a limit on CPU time, and tests of real processes are left out, so the
-full suite may catch a mutant that is missed here.
-"""
-
-NOTE = """
-Results are as first measured. Missed mutants are model-labelled, with reasons in `tools/docs/samples/`.
-Caught mutants have no label, so the share counts all of them as harmful.
+A mutant meets the generated runs that trigger it, and then the other related tests that do. It is caught if
+one fails or hangs, and passes without it. CPU time is limited, and tests of real processes are left out, so
+the full suite may catch more. Results are as first measured.
 """
 
 
 def published() -> list[dict]:
+    """The samples, from the first to the latest."""
     samples = [json.loads(path.read_text()) for path in SAMPLES.glob("*.json")]
-    return sorted(samples, key=lambda sample: sample["seed"])
+    return sorted(samples, key=lambda sample: (sample.get("drawn_at", ""), sample["seed"]))
 
 
-def _column(sample: dict) -> dict[str, object]:
-    statuses = Counter(each["status"] for each in sample["mutants"])
-    missed = [each for each in sample["mutants"] if each["status"] in MISSED]
-    labels = Counter(each.get("label") for each in missed)
-    if unknown := labels.keys() - {*LABELS, None}:
-        raise ValueError(f"unknown labels {sorted(unknown)}; use one of {LABELS}")
-    caught = statuses["caught"] + statuses["hung"]
-    since = sum(each.get("label") == "harmful" and bool(each.get("now_caught_by")) for each in missed)
-    judged = {
-        "Missed: harmful, harmless, unclear": ", ".join(str(labels[label]) for label in LABELS),
-        "Share of harmful mutants caught": f"{caught} of {caught + labels['harmful']}",
-        "Harmful misses that a test now catches": f"{since} of {labels['harmful']}",
-    }
-    return {
-        "Commit": sample["commit"],
-        "Conditions drawn": f"{len(sample['mutants'])} of {sample['conditions']:,}",
-        "Related tests in the first pass": f"{sample['measured_tests']:,} of {sample['related_tests']:,}",
-        "Generated runs of `make reach`": f"{sample.get('generated_runs', 0):,}",
-        "CPU time for each mutant": f"{sample['seconds']:g} s",
-        "Caught by a failure": statuses["caught"],
-        "Caught by a hang": statuses["hung"],
-        **{f"Missed: {status}": statuses[status] for status in MISSED},
-        **(dict.fromkeys(judged, "not labelled") if labels[None] else judged),
-    }
+def _table(rows: list[list[str]]) -> str:
+    return "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def _status(mutant: dict, stage: str) -> str:
+    return mutant.get(stage, {}).get("status", "not run")
+
+
+def _share(mutants: list[dict], stage: str) -> str:
+    caught = sum(_status(each, stage) in CAUGHT for each in mutants)
+    return f"{caught} of {len(mutants)} ({100 * caught // len(mutants)} %)" if mutants else "none drawn"
+
+
+def _goal(mutants: list[dict], stage: str) -> str:
+    caught = sum(_status(each, stage) in CAUGHT for each in mutants)
+    is_met = mutants and 100 * caught >= GOALS[stage] * len(mutants)
+    return f"{GOALS[stage]} %, {'met' if is_met else 'missed'}"
+
+
+def _misses(mutants: list[dict], stage: str) -> str:
+    statuses = Counter(_status(each, stage) for each in mutants)
+    return ", ".join(f"{count} {name}" for name, count in sorted(statuses.items()) if name not in CAUGHT)
+
+
+def _shares(sample: dict) -> str:
+    by_label = {label: [each for each in sample["mutants"] if each["label"] == label] for label in LABELS}
+    rows = [["Caught", *STAGES.values()], ["---", "--:", "--:"]]
+    rows += [[LABELS[name], *(_share(each, stage) for stage in STAGES)] for name, each in by_label.items()]
+    rows.append(["Goal for data", *(_goal(by_label["data"], stage) for stage in STAGES)])
+    rows.append(["Misses for data", *(_misses(by_label["data"], stage) or "none" for stage in STAGES)])
+    return _table(rows)
+
+
+def _origin(sample: dict) -> str:
+    commits = sorted(
+        {each[stage]["commit"] for each in sample["mutants"] for stage in STAGES if stage in each}
+    )
+    seconds, population = sample["seconds"], sum(sample["population"].values())
+    return (
+        f"\nSeed {sample['seed']} drew {len(sample['mutants'])} of {population:,} mutants."
+        f" Commit {' and '.join(commits)}; {sample['processor']}.\n"
+        f"Their triggers were counted in {sample['generated_runs']:,} generated runs, and in"
+        f" {sample.get('measured_tests', 0):,} of {sample.get('related_tests', 0):,} other related tests.\n"
+        f"A mutant that harms data got {seconds['generated']:g} s of CPU time for the former, and"
+        f" {seconds['related']:g} s more for both.\nOne that harms service got {TIME_SHARES['service']:g}"
+        f" of that, and a harmless one {TIME_SHARES['harmless']:g}.\n"
+    )
+
+
+def _survivors(sample: dict) -> str:
+    """The harmful mutants that the related tests missed, and those of data that the generated runs missed."""
+    rows = [["Missed in", "Label", "Missed by", "Now caught by"], ["---"] * 4]
+    for each in sample["mutants"]:
+        related = each["related"]["by"] if _status(each, "related") in CAUGHT else None
+        if each["label"] == "harmless" or _status(each, "generated") in CAUGHT:
+            continue
+        if each["label"] == "data" or not related:
+            test = each.get("now_caught_by") or related
+            catcher = f"`{test.removeprefix('tests/')}`".replace("|", "\\|") if test else "nothing"
+            place = f"`{each['function']}` in `{each['file']}`"
+            rows.append([place, each["label"], "generated runs" if related else "all", catcher])
+    return _table(rows) if rows[2:] else ""
+
+
+def _conditions_only(sample: dict) -> str:
+    """A sample with one verdict for each mutant, and labels only for the misses."""
+    caught = sum(each["status"] in CAUGHT for each in sample["mutants"])
+    harmful = [each for each in sample["mutants"] if each.get("label") == "harmful"]
+    return (
+        f"\nThe latest sample (seed {sample['seed']}, commit {sample['commit']}) had only conditions, from"
+        f" eight areas, and only its misses were labelled, afterwards.\nThe related tests caught {caught} of"
+        f" {len(sample['mutants'])}. Of the misses, {len(harmful)} were harmful, and tests now catch"
+        f" {sum('now_caught_by' in each for each in harmful)} of these.\n"
+    )
 
 
 def section(samples: list[dict]) -> str:
     """Return the section, with the last of `samples`. Earlier ones had other tests and limits."""
     if not samples:
         return METHOD
-    rows = [["Sample", f"Seed {samples[-1]['seed']}"], ["---", "--:"]]
-    rows += [[name, str(value)] for name, value in _column(samples[-1]).items()]
-    return METHOD + "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + NOTE
+    sample = samples[-1]
+    if "population" not in sample:
+        return METHOD + _conditions_only(sample)
+    return METHOD + _shares(sample) + _origin(sample) + _survivors(sample)

@@ -10,7 +10,7 @@ MODULES = {
     "Raft": "protocols/raft/* replica/logged/* replica/term_bound node/fast_path/*",
     "Log and recovery": """formats/wal* formats/snapshots node/storage/* store/persistence/*
         server/disk/wal* server/disk/*segment* server/disk/sync_policy server/disk/stored_files
-        node/groups/**/segment_*""",
+        node/groups/**/segment_* node/groups/disk_jobs node/groups/backlogs""",
     "Deduplication": """store/sessions/* store/machine/batch_dedup store/machine/ticket_records
         store/commands/once_* store/commands/first_attempts store/commands/settlement
         store/commands/session_export node/groups/idempotency node/groups/log/*ticket*
@@ -19,14 +19,34 @@ MODULES = {
         store/commands/transactions store/commands/*_phase store/machine/lock_checks
         store/state/txn_table store/state/key_versions **/expired_locks""",
     "Migration": """node/control/migration/* keyspaces/migrations store/commands/migration
-        store/machine/migration_cursor node/groups/lineage""",
+        store/machine/migration_cursor node/groups/lineage store/commands/patches store/state/key_backlog
+        store/values/journal store/bulk/*""",
     "Backup and restore": """backup/* ops/restore/* node/commands/backup/* node/groups/backup_barrier
         node/runtime/backup_buffer""",
-    "Backends": "protocols/engine/* node/groups/external/* keyspaces/backends/* server/external/*",
+    "Backends": """protocols/engine/* node/groups/external/* keyspaces/backends/* server/external/*
+        node/groups/processes/*""",
     "Objects' ledger": "blocks/replicated/protocol/*",
+    "Log replica": "node/groups/log/* node/groups/copies",
+    "State machine": "store/machine/* store/state/* store/payloads/* store/execution store/feed/*",
+    "Scripts": "store/scripts/* node/txn/lua/*",
+    "Old copies": """node/control/old_copies node/control/acceptance node/control/incarnations
+        node/control/identities node/control/gateway_roles node/groups/directory_checks
+        node/runtime/own_state""",
+    "Library's locks": """blocks/coordination/locks blocks/coordination/election blocks/coordination/turns
+        blocks/coordination/deadlines client/leases""",
+    "Storage and repair": """store/engines/* store/values/* node/repair/* server/disk/datadir
+        server/disk/repair_files server/disk/start_files""",
+    "Routing, flushes": """node/groups/proxy node/groups/router node/groups/routing_table node/groups/factory
+        node/control/reconciler node/control/reconfiguration node/control/metadata_group
+        node/control/swap_coordinator node/control/write_drain node/dispatch/flushes/*
+        node/dispatch/blocking/lost_pops""",
 }
-# These only describe a protocol to users and to the simulator.
-NOT_GUARDS = ("guarantees", "sim_profiles")
+# The evidence page names these, which also handle data.
+LEFT_OUT = """the commands of the data types, search, the other replication modes, the controller's placement,
+the handling of connections and blocked clients, the readers of the change feed, the rest of the client and
+the library, and the tools that import, export and follow data"""
+# These describe a protocol to users and to the simulator, trace requests, or serve the Byzantine mode.
+NOT_GUARDS = ("guarantees", "sim_profiles", "tracing", "byzantine", "byzantine_machine", "signed_requests")
 
 TESTS = """
     papers/* scenarios/**/* unit/protocols/raft/* unit/protocols/*engine* unit/replica/**/*
@@ -60,7 +80,18 @@ TESTS = """
     unit/node/dispatch/*database* unit/node/dispatch/flushes/*database*
     unit/node/dispatch/flushes/*destructive unit/node/dispatch/*multi_shard* unit/node/*/*pipeline_order
     unit/node/groups/*backlogs unit/server/*etcd* unit/store/machine/*dedup unit/store/*expiry_validation
-    unit/store/*partial_copies
+    unit/store/*partial_copies unit/store/machine/* unit/store/state/* unit/store/engines/*
+    unit/store/values/* unit/store/feed/* unit/store/bulk/* unit/store/*script* unit/store/*lua*
+    unit/store/*fast_calls unit/store/*expiry unit/store/*deletions unit/store/*large_writes
+    unit/store/test_scan unit/store/*_reads unit/node/groups/*scheduling unit/node/groups/*eviction*
+    unit/node/groups/*expiry_timer unit/node/groups/*gathering unit/node/groups/*large_batches
+    unit/node/groups/*linger unit/node/groups/*waves unit/node/groups/*timeouts
+    unit/node/groups/*returning_shards unit/node/groups/*routing_table unit/node/groups/*timed_reads
+    unit/node/groups/*entry_formats unit/node/groups/*background_indexing unit/node/feed/*scripts
+    unit/node/**/*abandoned_history unit/node/dispatch/flushes/* unit/node/control/*old_copies*
+    unit/node/control/*acceptance unit/node/groups/*round_trips unit/node/control/*gateway_roles
+    unit/node/control/*metadata_conflicts unit/blocks/coordination/* unit/client/*lease*
+    unit/server/disk/*datadir unit/server/disk/*_files simulation/*coordination_seeds simulation/*repairs
 """
 MARKERS = "not processes and not mutants"
 # Tests that plant bugs, inspect code or compare traces can fail although the behaviour is correct.

@@ -1,4 +1,4 @@
-"""Records which drawn conditions each related test triggers, in one cache file for each test file."""
+"""Records which drawn mutants each related test triggers, in one cache file for each test file."""
 
 import hashlib
 import json
@@ -26,8 +26,8 @@ def _measure_file(file: str, tests: list[str], ids: str, folder: Path, limit_s: 
     path = (folder / file).with_suffix(".json")
     digest = hashlib.sha256((ROOT / file).read_bytes()).hexdigest()
     record = json.loads(path.read_text()) if path.exists() else {"digest": None, "tests": tests, "added": []}
-    if record["digest"] != digest or record["conditions"] != ids:
-        record |= {"digest": digest, "conditions": ids, "runs": []}
+    if record["digest"] != digest or record.get("mutants") != ids:
+        record |= {"digest": digest, "mutants": ids, "runs": []}
     # Tests that were added to a measured file go first, or the limit would always cut them off.
     added = set(tests) - set(record["tests"]) | set(record["added"])
     order = sorted(_first_cases_first(tests), key=lambda test: test not in added)
@@ -44,6 +44,9 @@ def _measure_file(file: str, tests: list[str], ids: str, folder: Path, limit_s: 
     passed = sum(each.outcome == "passed" for each in runs)
     cpu_s = sum(each.cpu_s for each in runs)
     print(f"{cpu_s:6.1f} s {file}: ran {len(runs)} of {len(tests)}, {passed} passed", flush=True)
+    for each in runs:
+        if each.outcome in ("failed", "hung"):
+            print(f"    {each.outcome} without a mutant: {each.test}", flush=True)
     return record
 
 

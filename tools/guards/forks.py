@@ -8,6 +8,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing.connection import Connection
@@ -18,7 +19,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 from hypothesis import Phase, settings
 from tools.guards.areas import NOT_EVIDENCE
-from tools.guards.conditions import set_switch
+from tools.guards.switches import set_switch
 
 FORK = multiprocessing.get_context("fork")
 UNMEASURED_HANG_S = 40
@@ -33,6 +34,8 @@ class Run(NamedTuple):
     cpu_s: float
     triggered: list[str]
     error: str = ""
+    counts: dict[str, int] = {}  # noqa: RUF012
+    """How often the run triggered each mutant that can be turned on."""
 
 
 def with_collected(arguments: list[str], work: Callable[[], int]) -> int:
@@ -49,7 +52,9 @@ def with_collected(arguments: list[str], work: Callable[[], int]) -> int:
             ITEMS.update(
                 {each.nodeid: each for each in session.items if not NOT_EVIDENCE.search(each.nodeid)}
             )
-            if ITEMS and not session.testsfailed:
+            if session.testsfailed:
+                print(f"\ngoing on without {session.testsfailed} files that cannot be collected", flush=True)
+            if ITEMS:
                 codes.append(work())
             return True
 
@@ -75,17 +80,26 @@ def _child(tests: dict, disabled: str | None, limit_s: float, folder: str, pipe:
     tempfile.tempdir = folder
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     triggered: set[str] = set()
-    set_switch((lambda name: name == disabled and not triggered.add(name)) if disabled else triggered.add)
+    counts: Counter[str] = Counter()
+
+    def is_on(name: str) -> bool:
+        if disabled in (None, name):
+            counts[name] += 1
+        return name == disabled
+
+    set_switch(is_on, triggered.add)
     items = [ITEMS[test] for test in tests]
     for item, following in zip(items, [*items[1:], None], strict=True):
         began_s = time.process_time()
         deadline_s = math.ceil(began_s + _hang_s(tests[item.nodeid]))
         resource.setrlimit(resource.RLIMIT_CPU, (deadline_s, resource.getrlimit(resource.RLIMIT_CPU)[1]))
         triggered.clear()
+        counts.clear()
         reports = runtestprotocol(item, log=False, nextitem=following)
         report = next((each for each in reports if not each.passed), reports[0])
         cpu_s = round(time.process_time() - began_s, 4)
-        pipe.send(Run(item.nodeid, report.outcome, cpu_s, sorted(triggered), report.longreprtext[-600:]))
+        names, error = sorted({*triggered, *counts}), report.longreprtext[-600:]
+        pipe.send(Run(item.nodeid, report.outcome, cpu_s, names, error, dict(counts)))
         if report.failed or time.process_time() >= limit_s:
             break
     try:

@@ -3,13 +3,13 @@
 import json
 
 from tools.guards.areas import MODULES, ROOT, SOURCE, guarding_modules
-from tools.guards.conditions import Condition
+from tools.guards.mutants import Mutant
 
 PUBLISHED = ROOT / "tools/docs/reach.json"
 ALL = "All"
 
 
-def by_area(conditions: dict[str, Condition]) -> dict[str, list[Condition]]:
+def by_area(conditions: dict[str, Mutant]) -> dict[str, list[Mutant]]:
     modules, found = guarding_modules(), {area: [] for area in MODULES}
     for each in conditions.values():
         found[modules[SOURCE / each.file]].append(each)
@@ -20,13 +20,14 @@ def triggered_by(runs: list) -> set[str]:
     return {name for run in runs if run.outcome == "passed" for name in run.triggered}
 
 
-def summary(conditions: dict[str, Condition], runs: list) -> dict:
+def summary(conditions: dict[str, Mutant], runs: list) -> dict:
     triggered = triggered_by(runs)
     rows = {
         area: {"conditions": len(members), "triggered": sum(each.id in triggered for each in members)}
         for area, members in by_area(conditions).items()
     }
-    return {"runs": len(runs), "cpu_s": round(sum(run.cpu_s for run in runs)), "areas": rows}
+    cpu_s, failed = sum(run.cpu_s for run in runs), [run.test for run in runs if run.outcome != "passed"]
+    return {"runs": len(runs), "cpu_s": round(cpu_s), "failed": failed, "areas": rows}
 
 
 def _percent(row: dict[str, int]) -> int:
@@ -41,7 +42,9 @@ def as_text(found: dict) -> str:
         for area, row in found["areas"].items()
     ]
     lines = "".join("| {:18} | {:>10} | {:>9} | {:>5} |\n".format(*row) for row in rows)
-    return f"{lines}\n{found['runs']:,} runs took {found['cpu_s'] / 60:.1f} minutes of CPU time."
+    text = f"{lines}\n{found['runs']:,} runs took {found['cpu_s'] / 60:.1f} minutes of CPU time."
+    failed = ", ".join(f"`{test}`" for test in found.get("failed", ()))
+    return f"{text} These did not pass, and do not count: {failed}." if failed else text
 
 
 def published() -> dict | None:

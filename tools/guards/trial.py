@@ -1,39 +1,51 @@
-"""Chooses the tests for one disabled condition, and reaches a verdict."""
+"""Chooses the tests for one mutant, and reaches a verdict."""
 
+import math
 from collections import defaultdict
 from pathlib import Path
 
 from tools.guards import forks
-from tools.guards.areas import SOURCE, guarding_modules
-from tools.guards.conditions import Condition
+from tools.guards.mutants import Mutant
 
 CAUGHT = ("caught", "hung")
+# Added to the cost of each generated run, so that the seeds of a cheap generator do not all come first.
+TURN_S = 0.5
 
 
-def _stand_ins(condition: Condition, known: str, conditions: dict[str, Condition]) -> set[str]:
-    """A record that is older than the condition is searched for its nearest neighbours instead."""
-    if condition.id in known:
-        return {condition.id}
-    old = [conditions[name] for name in known.split() if name in conditions]
-    areas = {str(path.relative_to(SOURCE)): area for path, area in guarding_modules().items()}
-    in_file = {each.id for each in old if each.file == condition.file}
-    return in_file or {each.id for each in old if areas[each.file] == areas[condition.file]}
+def _triggering(mutant: Mutant, record: dict) -> list[forks.Run]:
+    return [run for run in record["runs"] if run.outcome == "passed" and mutant.id in run.counts]
 
 
-def candidates(condition: Condition, records: list[dict], conditions: dict[str, Condition]) -> dict:
-    """The passing tests that trigger the condition, with their CPU time, in the order to run them.
+def _nearness(mutant: Mutant, run: forks.Run) -> int:
+    words = Path(mutant.file).with_suffix("").parts
+    return 3 ** sum(word in run.test.partition("::")[0] for word in words)
+
+
+def generated_candidates(mutant: Mutant, records: list[dict]) -> dict[str, float]:
+    """The passing generated runs that trigger the mutant, with their CPU time, in the order to run them.
+
+    Generators take turns by CPU time. Those that trigger the mutant often, or have a similar path, get more
+    of it. Within a generator, the runs with the most triggers for their time come first.
+    """
+    ranked = []
+    for record in records:
+        runs, spent_s = _triggering(mutant, record), 0.0
+        for run in sorted(runs, key=lambda run: ((run.cpu_s + TURN_S) / run.counts[mutant.id], run.test)):
+            spent_s += run.cpu_s + TURN_S
+            weight = math.sqrt(run.counts[mutant.id]) * _nearness(mutant, run)
+            ranked.append((spent_s / weight, run.test, run.cpu_s))
+    return {test: cpu_s for _, test, cpu_s in sorted(ranked)}
+
+
+def candidates(mutant: Mutant, records: list[dict]) -> dict[str, float]:
+    """The passing tests that trigger the mutant, with their CPU time, in the order to run them.
 
     Files take turns by CPU time, and those with a similar path get more of it. Within a file, cheap tests
     come first, and functions take turns too.
     """
-    words = Path(condition.file).with_suffix("").parts
-    wanted = {known: _stand_ins(condition, known, conditions) for known in {r["conditions"] for r in records}}
     ranked = []
     for record in records:
-        names = wanted[record["conditions"]]
-        runs = [
-            run for run in record["runs"] if run.outcome == "passed" and names.intersection(run.triggered)
-        ]
+        runs = _triggering(mutant, record)
         function_s: dict[str, float] = defaultdict(float)
         turns = []
         for run in sorted(runs, key=lambda run: run.cpu_s):
@@ -43,13 +55,12 @@ def candidates(condition: Condition, records: list[dict], conditions: dict[str, 
         file_s = 0.0
         for _, run in sorted(turns):
             file_s += run.cpu_s
-            nearness = sum(word in run.test.partition("::")[0] for word in words)
-            ranked.append((file_s / 3**nearness, run))
+            ranked.append((file_s / _nearness(mutant, run), run))
     return {run.test: run.cpu_s for _, run in sorted(ranked)}
 
 
 def _is_real(failure: forks.Run, name: str, usual_s: float | None, ran_alone: bool) -> bool:
-    """Whether the test, run alone, passes with the condition and fails without it."""
+    """Whether the test, run alone, passes without the mutant and fails with it."""
     alone = {failure.test: usual_s}
     if forks.run(alone, None)[0].outcome != "passed":
         return False
@@ -57,7 +68,7 @@ def _is_real(failure: forks.Run, name: str, usual_s: float | None, ran_alone: bo
 
 
 def verdict(name: str, tests: dict[str, float | None], limit_s: float) -> dict:
-    """Run the tests with one condition disabled, until one catches that or the CPU time is used up."""
+    """Run the tests against one mutant, until one catches it or the CPU time is used up."""
     left = dict(tests)
     result = {"id": name, "tests": len(tests), "ran": 0, "triggering": 0, "cpu_s": 0.0}
     while left and result["cpu_s"] < limit_s:

@@ -4,7 +4,8 @@ import json
 
 import msgspec
 import pytest
-from tools import mutant_seeds
+from tools import mutant_seeds, provenance
+from tools.docs import named_mutants
 
 from comity.protocols.raft.core import RaftCore
 from comity.simulator import campaign, mutants
@@ -77,19 +78,59 @@ def test_violation_that_the_unchanged_code_has_too_catches_nothing(outcomes):
     assert "seed 2 fails without the mutant" in mutant_seeds.failure_of(hunted)
 
 
+@pytest.fixture
+def scratch(monkeypatch, tmp_path):
+    """Let `mutant_seeds` search five seeds in this process, and write to a temporary folder."""
+    monkeypatch.setattr(mutant_seeds, "SEEDS", tmp_path / "seeds.json")
+    monkeypatch.setattr(mutant_seeds, "PROGRESS", tmp_path / "progress.json")
+    monkeypatch.setattr(named_mutants, "RECORD", tmp_path / "record.json")
+    monkeypatch.setattr(provenance, "stamp", always({"commit": "first", "processor": "a processor"}))
+    monkeypatch.setattr(mutant_seeds, "spread", lambda function, tasks, jobs: map(function, tasks))
+    monkeypatch.setattr(mutant_seeds, "hunt", lambda name, **options: hunt(name, **{"seeds": 5} | options))
+
+
 @pytest.mark.parametrize(
     ("recorded", "catching", "expected"), [(3, (1, 3), 3), (3, (1, 4), 1), (None, (2,), 2), (3, (), None)]
 )
 def test_refresh_replaces_only_a_stale_or_missing_seed(
-    outcomes, monkeypatch, tmp_path, recorded, catching, expected
+    outcomes, monkeypatch, scratch, recorded, catching, expected
 ):
     before = {"gate-open": (7, "model"), "deleted": (0, "model")}
     before |= {} if recorded is None else {NAME: (recorded, LOST_WRITE.kind)}
     outcomes.update({(True, seed): LOST_WRITE for seed in catching})
-    monkeypatch.setattr(mutant_seeds, "SEEDS", tmp_path / "seeds.json")
     monkeypatch.setattr(mutant_seeds, "catching_seeds", always(before))
-    monkeypatch.setattr(mutant_seeds, "spread", lambda function, tasks, jobs: map(function, tasks))
-    monkeypatch.setattr(mutant_seeds, "hunt", lambda name, **options: hunt(name, **{"seeds": 5} | options))
     assert mutant_seeds.main([NAME]) == (expected is None)
     after = {} if expected is None else {NAME: [expected, LOST_WRITE.kind]}
     assert json.loads(mutant_seeds.SEEDS.read_text()) == {"gate-open": [7, "model"], **after}
+
+
+@pytest.mark.parametrize("is_same_source", [True, False])
+def test_complete_run_resumes_and_a_later_one_does_not_replace_its_results(
+    monkeypatch, scratch, is_same_source
+):
+    names, searched = [NAME, "gate-open"], []
+    seeds = iter([3, KeyboardInterrupt, *([] if is_same_source else [3]), None, 4])
+
+    def search(name):
+        searched.append(name)
+        if (seed := next(seeds)) is KeyboardInterrupt:
+            raise KeyboardInterrupt
+        return campaign.MutantSearch(mutant=name, seed=seed, violation=seed and LOST_WRITE, seeds=5)
+
+    monkeypatch.setattr(mutant_seeds, "MUTANTS", [mutants.mutant_named(name) for name in names])
+    monkeypatch.setattr(mutant_seeds, "search", search)
+    monkeypatch.setattr(provenance, "is_current", always(is_same_source))
+    with pytest.raises(KeyboardInterrupt):
+        mutant_seeds.main([])
+    assert not named_mutants.RECORD.exists()
+    assert mutant_seeds.main([]) == 1
+    assert searched.count(NAME) == (1 if is_same_source else 2)
+    monkeypatch.setattr(provenance, "stamp", always({"commit": "second", "processor": "another"}))
+    assert mutant_seeds.main(["gate-open"]) == 0
+    record = named_mutants.read(named_mutants.RECORD)
+    assert named_mutants.cell(record, names) == "1 of 2"
+    assert named_mutants.summary(record, [*names, "new"]).splitlines() == [
+        "The last complete `make mutants` (commit first; a processor) caught 1 of 2, and missed `gate-open`.",
+        "A later run of `gate-open` at commit second caught 1 of 1.",
+        "Added since, and in no recorded run: 1.",
+    ]

@@ -32,7 +32,7 @@ def test_page_matches_recorded_results() -> None:
 
 def test_results_cover_every_profile() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
-    assert set(found["seeds"]) - set(_build().SEPARATE) == set(TRIALS)
+    assert set(found["seeds"]) - {*_build().SEPARATE, _build().COMBINED} == set(TRIALS)
 
 
 def test_all_seeds_passed() -> None:
@@ -70,12 +70,31 @@ def test_default_mode_alone_is_accepted_only_with_all_its_workloads() -> None:
             _build().merge(found, {"protocol": "raft", "options": other, **RESULT}, ORIGIN)
 
 
-def test_share_of_a_sample_needs_all_labels_and_ignores_later_catches() -> None:
-    section = _build().random_mutants.section
-    mutants = [{"status": status} for status in ("caught", "hung", "survived", "out of time")]
-    sample = dict.fromkeys(("seed", "conditions", "measured_tests", "related_tests", "seconds"), 9)
-    sample |= {"mutants": mutants, **ORIGIN}
-    mutants[2] |= {"label": "harmful", "now_caught_by": "a test"}
-    assert "mutants caught | not labelled |" in section([sample])
-    mutants[3]["label"] = "harmless"
-    assert "mutants caught | 2 of 3 |" in section([sample])
+def test_combined_workload_has_its_own_row() -> None:
+    options = "--replication raft --nodes 5 --start-seed 0 --seeds 7 --seconds 8 --rate 50 --combined"
+    build, found = _build(), {"seeds": {}}
+    build.merge(found, {"protocol": "raft", "options": options, **RESULT}, ORIGIN)
+    assert "| `raft --combined` | linearizable | 6 of 7 |" in build.page(found)
+    assert "| `raft` | linearizable | not recorded |" in build.page(found)
+
+
+def test_shares_of_a_sample_ignore_later_catches() -> None:
+    def mutant(label: str, *statuses: str) -> dict[str, Any]:
+        verdicts = [{"status": status, "by": "first", **ORIGIN} for status in statuses]
+        stages = dict(zip(("generated", "related"), verdicts, strict=False))
+        return {"label": label, "file": "log.py", "function": "add", **stages}
+
+    mutants = [mutant("data", "caught", "caught")] * 6 + [mutant("data", "hung", "hung"), mutant("data")]
+    mutants += [mutant("data", "out of time", "caught"), mutant("harmless", "survived", "survived")]
+    mutants.append(mutant("data", "survived", "survived") | {"now_caught_by": "later"})
+    sample = {"seed": 9, "processor": "", "population": {"condition": 99}, "generated_runs": 9}
+    sample |= {"seconds": {"generated": 9, "related": 9}, "mutants": mutants}
+    section = _build().random_mutants.section([sample])
+    assert "| Harms data | 7 of 10 (70 %) | 8 of 10 (80 %) |" in section
+    assert "| Goal for data | 70 %, met | 95 %, missed |" in section
+    survivors = [line.partition("`log.py` | ")[2] for line in section.splitlines() if "log.py" in line]
+    assert survivors == [
+        "data | all | nothing |",
+        "data | generated runs | `first` |",
+        "data | all | `later` |",
+    ]
