@@ -21,6 +21,7 @@ From the top layer down (`pyproject.toml` has the exact order):
 - `logs` plans basic cases whose faults aim at elections, catching up and stored logs.
 - `combined` runs transactions, migrations and flushes at once, beside the real backup of `backups`.
 - `mutants` are deliberate bugs that the checks must find. `plugins` registers external protocols.
+- `causes` requires a cause for each error and delay, in all of these workloads.
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
   histories. `byzantine_simulation` extends it to keyspaces with a charter.
 - `runtime` has the simulated clocks, network, disks and processes. A process may be `byzantine`, or run the

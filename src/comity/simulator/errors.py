@@ -45,6 +45,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - expiry: a client has read an expired key, or a TTL has ended too early.
     - fence: a cluster has served rows of a backend that another cluster had attached.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
+    - unexplained: no fault or action explains an error, a delay, a closed connection or an election.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.

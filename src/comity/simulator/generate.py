@@ -12,6 +12,7 @@ from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS
 from comity.simulator.byzantine.charters import IDEAL_SIGNATURE_PATCHES
 from comity.simulator.byzantine.faulty_node import MISBEHAVIORS
 from comity.simulator.byzantine_simulation import ByzantineSimulation, as_byzantine_case
+from comity.simulator.causes.watch import Watch
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
@@ -180,12 +181,13 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     mutant = noting_crashes(mutant_named(case.mutant), crashes) if case.mutant else None
     with patched_attributes(patches), inserted(mutant):
         simulation = kind(case)
+        watch = Watch(simulation) if case.is_strict and not case.liars else None
         if attach is not None:
             attach(simulation)
         result = simulation.run()
     if isinstance(simulation, RoundsSimulation):
         result = simulation.checked(result)
-    if (violation := result.violation) is None:
+    if (violation := result.violation or (watch.verdict() if watch else None)) is None:
         return result
     if workload:
         violation = msgspec.structs.replace(violation, **dict.fromkeys(workload.violation_flags, True))

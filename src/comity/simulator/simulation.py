@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -159,6 +159,8 @@ class Simulation:
         self.nemesis = Nemesis(self.cluster)
         self.tracking_clients: list[TrackingClient] = []
         self.subscribers: list[Subscriber] = []
+        self.on_further_cluster: Callable[[Cluster], None] = lambda _: None
+        """A workload calls it with each cluster that it creates besides `cluster`."""
         self.began_ns = 0
         """Virtual time at which the workload started."""
         self.records_timing = False

@@ -307,6 +307,7 @@ class AttachmentSimulation(Simulation):
             nodes = self._stream.between(1, self.case.nodes)
             case = replace(self.case, seed=self._stream.below(1 << 32), nodes=nodes)
             cluster = Cluster(case, cluster.protocols, self.world)
+            self.on_further_cluster(cluster)
         self._clusters.append(cluster)
         cluster.entropy = b"%d" % cluster.case.seed
         cluster.backend_link = RoutingLink(self.world, cluster.case.seed, self._backends)

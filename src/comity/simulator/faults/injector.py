@@ -174,6 +174,8 @@ class Nemesis:
         self.triggers = Triggers(cluster, self._strike)
         self.triggered: list[tuple[int, Fault]] = []
         """(time_ns, fault with its final nodes) of each fault that an event has set off."""
+        self.on_strike: Callable[[Fault], None] = lambda _: None
+        """Called with each fault just before it strikes."""
         self._clock_is_wrong = False
         """True during a "wrong-clock" fault; only one may be active at a time."""
 
@@ -197,6 +199,7 @@ class Nemesis:
         if fault.on:
             self.triggered.append((self.world.now_ns, fault))
         self.cluster.record_event(fault.nodes[0] if fault.nodes else 0, f"fault {fault.kind}")
+        self.on_strike(fault)
         undo = action(fault)
         if undo is not None:
             self.world.after(fault.duration_ms * MILLISECOND_NS, undo)

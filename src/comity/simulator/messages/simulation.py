@@ -132,6 +132,7 @@ class MessageSimulation(Simulation):
         for _ in range(count):
             seed = self._stream.below(1 << 32)
             cluster = Cluster(replace(self.case, seed=seed), self.cluster.protocols, self.world)
+            self.on_further_cluster(cluster)
             links[cluster] = cluster.backend_link = ProcessLink(self.world, seed, self._backend)
             links[cluster].is_cut = is_cut
             first = shared.catalogue_of(shared.open_spaces(self._backend, NAME, 2), URL, 1, cluster.protocols)

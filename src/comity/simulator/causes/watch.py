@@ -1,0 +1,199 @@
+"""Collects the symptoms that a cluster shows, and looks for the cause of each."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import hiredis
+
+from comity.node import Host
+from comity.protocols.raft import RaftCore
+from comity.simulator.causes.conversation import Conversation, Request
+from comity.simulator.causes.sources import Sources, after
+from comity.simulator.causes.symptoms import (
+    CLOSED,
+    DELAY,
+    DELAY_ACROSS_GROUPS,
+    ELECTION,
+    EVENTS,
+    NEVER,
+    NEW_VIEW,
+    SLOW_NS,
+    Symptom,
+    symptom_of,
+)
+from comity.simulator.causes.timeline import AFTERMATH_NS, can_avoid
+from comity.simulator.errors import Violation
+from comity.simulator.runtime.process import Process
+from comity.simulator.sim_profiles import RAFT
+from comity.simulator.simulation import Simulation
+from comity.units import MILLISECOND_NS
+
+UNEXPLAINED = "unexplained"
+"""The kind of violation."""
+NOTICE_NS = 50 * MILLISECOND_NS
+"""A node may log a cause, such as a handover, this much later than another node shows its effect."""
+
+
+class Finding(NamedTuple):
+    """A symptom that a node has shown, and what the node depended on then."""
+
+    symptom: Symptom
+    text: str
+    node: int
+    from_ns: int
+    to_ns: int
+    needed: frozenset[int]
+    """The node itself, the recent leaders, and all replicas of the modes other than Raft."""
+    groups: set[frozenset[int]]
+    """The voters of each Raft group."""
+
+
+class Watch:
+    """Observes a simulation from its start, without changing it."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation, self._world = simulation, simulation.world
+        cluster = self._cluster = simulation.cluster
+        self.sources = Sources(cluster)
+        self.findings: list[Finding] = []
+        self._conversations: dict[int, Conversation] = {}
+        self._leaders: dict[int, int] = {}
+        """The latest leader of each group."""
+        self._led_until_ns: dict[int, int] = {}
+        """When each node was last replaced as the leader of a group."""
+        simulation.nemesis.on_strike = self.sources.on_fault
+        simulation.on_further_cluster = lambda other: after(other, "on_log_event", self._on_further_event)
+        after(cluster, "send_bytes", self._on_sent)
+        after(cluster, "send_reply", self._on_received)
+        after(cluster, "forget_connection", self._on_ended)
+        after(cluster, "close_connection", self._on_closed)
+        after(cluster, "on_log_event", self._on_log_event)
+
+    def verdict(self) -> Violation | None:
+        """After the run, return the first symptom without a cause."""
+        for connection in list(self._conversations):
+            self._on_ended(connection)
+        self.sources.add_delays(self._simulation.began_ns)
+        finding = next((each for each in self.findings if not self.is_explained(each)), None)
+        if finding is None:
+            return None
+        present = sorted(
+            {
+                f"{each.cause.name} {list(each.nodes or ())}".lower()
+                for each in self.sources.timeline.during(finding.from_ns, finding.to_ns)
+            }
+        )
+        detail = f"{finding.text}, and nothing explains it. Present: {', '.join(present) or 'no cause'}"
+        return Violation(
+            kind=UNEXPLAINED, detail=detail, time_ms=finding.to_ns // MILLISECOND_NS, node=finding.node
+        )
+
+    def is_explained(self, finding: Finding) -> bool:
+        """Return whether a cause that can produce the symptom was present, at a place where it matters."""
+        symptom = finding.symptom
+        episodes = self.sources.timeline.during(finding.from_ns, finding.to_ns + NOTICE_NS)
+        if any(
+            each.cause in symptom.anywhere or (each.cause in symptom.here and finding.node in each.nodes)
+            for each in episodes
+        ):
+            return True
+        near = [each for each in episodes if each.cause in symptom.on_the_way]
+        return bool(near) and not can_avoid(near, finding.needed, finding.groups)
+
+    def note(self, symptom: Symptom, text: str, node: int, from_ns: int) -> None:
+        """Record a symptom that has taken from `from_ns` until now."""
+        self.sources.check_links()
+        needed, groups = self._dependencies(from_ns) if symptom.on_the_way else (set(), set())
+        to_ns = self._world.now_ns
+        self.findings.append(Finding(symptom, text, node, from_ns, to_ns, frozenset({node, *needed}), groups))
+
+    def _dependencies(self, from_ns: int) -> tuple[set[int], set[frozenset[int]]]:
+        """Return the nodes that any request since `from_ns` may have needed, and the voters of each group."""
+        former = (each for each, until_ns in self._led_until_ns.items() if until_ns > from_ns - AFTERMATH_NS)
+        needed, groups = {*self._leaders.values(), *former}, set[frozenset[int]]()
+        for host in self._hosts():
+            for group in host.router.log_replicas():
+                if isinstance(group.core, RaftCore):
+                    groups.update(map(frozenset, (group.core.members.voters, group.core.members.outgoing)))
+            for spec in host.metadata_group.catalogue.keyspaces.values():
+                if spec.replication != RAFT:
+                    needed.update(spec.nodes or self._cluster.processes)
+        return needed, groups - {frozenset()}
+
+    def _hosts(self) -> list[Host]:
+        return [each.host for each in self._cluster.processes.values() if each.host is not None]
+
+    # -- clients
+
+    def _on_sent(self, process: Process, _generation: int, connection: int, data: bytes) -> None:
+        if (conversation := self._conversations.get(connection)) is None:
+            conversation = self._conversations[connection] = Conversation(process.number)
+        self.sources.sample()
+        conversation.on_sent(data, self._world.now_ns)
+
+    def _on_received(self, connection: int, data: bytes) -> None:
+        if (conversation := self._conversations.get(connection)) is None:
+            return
+        now_ns = self._world.now_ns
+        for request, reply in conversation.on_received(data):
+            if isinstance(reply, hiredis.ReplyError) and (symptom := symptom_of(str(reply))) is not None:
+                text = f"{_shown(request)} got the error '{reply}'"
+                self.note(symptom, text, conversation.node, request.sent_ns if request else now_ns)
+            if request is not None:
+                self._end_request(conversation, request)
+            conversation.answered_ns = now_ns
+
+    def _end_request(self, conversation: Conversation, request: Request) -> None:
+        now_ns = self._world.now_ns
+        self.sources.on_answered(request, now_ns)
+        since_ns = max(request.sent_ns, conversation.answered_ns)
+        if now_ns - since_ns > SLOW_NS and not request.may_block:
+            text = f"{_shown(request)} waited for {(now_ns - since_ns) // MILLISECOND_NS} ms"
+            self.note(
+                DELAY_ACROSS_GROUPS if len(self._leaders) > 1 else DELAY, text, conversation.node, since_ns
+            )
+
+    def _on_closed(self, connection: int) -> None:
+        conversation = self._conversations.get(connection)
+        if conversation is not None and self._cluster.processes[conversation.node].host is not None:
+            request = conversation.waiting[0] if conversation.waiting else None
+            text = f"the node closed a connection during {_shown(request)}"
+            self.note(CLOSED, text, conversation.node, request.sent_ns if request else self._world.now_ns)
+        self._on_ended(connection)
+
+    def _on_ended(self, connection: int) -> None:
+        if (conversation := self._conversations.pop(connection, None)) is not None:
+            for request in conversation.waiting:
+                self._end_request(conversation, request)
+                conversation.answered_ns = self._world.now_ns
+
+    # -- nodes
+
+    def _on_log_event(self, node: int, event: str, /, **fields: Any) -> None:
+        now_ns = self._world.now_ns
+        self.sources.on_log_event(node, event, fields)
+        if (symptom := EVENTS.get(event)) is not None:
+            self.note(symptom, f"the node logged '{event}' with {fields}", node, now_ns)
+        elif event == "keyspace has a leader" and fields["leader"] == node:
+            self._on_elected(node, fields["keyspace"])
+
+    def _on_further_event(self, node: int, event: str, /, **fields: Any) -> None:
+        """Handle an event of another cluster, whose causes are not recorded."""
+        if EVENTS.get(event) is NEVER:
+            self._on_log_event(node, event, **fields)
+
+    def _on_elected(self, node: int, name: str) -> None:
+        host, now_ns = self._cluster.processes[node].host, self._world.now_ns
+        # A migration may give a new group the name of an old one.
+        groups = [each for each in host.router.log_replicas() if each.name == name] if host else []
+        for group in groups[-1:]:
+            if former := self._leaders.get(group.number):
+                symptom = ELECTION if isinstance(group.core, RaftCore) else NEW_VIEW
+                self.note(symptom, f"the node replaced node {former} as the leader of {name}", node, now_ns)
+                self._led_until_ns[former] = now_ns
+            self._leaders[group.number] = node
+
+
+def _shown(request: Request | None) -> str:
+    return b" ".join(request.words[:6])[:80].decode(errors="replace") if request else "a request"

@@ -1,0 +1,91 @@
+"""The `unexplained` check accepts a symptom only with a cause of its kind, place and time."""
+
+import pytest
+from msgspec.structs import replace
+
+from comity.simulator.causes.conversation import Conversation
+from comity.simulator.causes.watch import Watch
+from comity.simulator.generate import run_case
+from comity.simulator.settings import Case, Fault, Settings
+from comity.simulator.simulation import Simulation
+from comity.simulator.workloads.clients import encode_command
+from comity.units import MILLISECOND_NS as MS
+
+NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done\r\n"
+LEADER, FOLLOWER, OTHER = 1, 2, 3
+QUIET = Case(seed=1, nodes=3, duration_ms=1000, settings=Settings(listeners=False), is_strict=True)
+
+
+def verdict_on(reply, faults=(), after_ms=100, waits_ms=0):
+    """Return the verdict if `FOLLOWER` gives this reply, or closes the connection, some time after faults."""
+    simulation = Simulation(QUIET)
+    watch, cluster, world = Watch(simulation), simulation.cluster, simulation.world
+    for process in cluster.processes.values():
+        process.boot()
+    world.run_until(800 * MS)
+    assert cluster.leader().number == LEADER
+    for kind, *nodes in faults:
+        simulation.nemesis.inject(Fault(at_ms=0, kind=kind, nodes=tuple(nodes), duration_ms=200, amount=5))
+    world.run_until(world.now_ns + after_ms * MS)
+    connection, stale_generation = cluster.new_connection(None), -1
+    cluster.send_bytes(cluster.processes[FOLLOWER], stale_generation, connection, encode_command("GET", "k"))
+    world.run_until(world.now_ns + waits_ms * MS)
+    if reply is None:
+        cluster.close_connection(connection)
+    else:
+        cluster.send_reply(connection, reply)
+    return watch.verdict()
+
+
+@pytest.mark.parametrize(("reply", "waits_ms"), [(NO_QUORUM, 0), (None, 0), (b"+OK\r\n", 1100)])
+@pytest.mark.parametrize(
+    ("faults", "is_explained"),
+    [
+        ([], False),
+        ([("crash", OTHER)], False),
+        ([("isolate", OTHER)], False),
+        ([("freeze-links", FOLLOWER, OTHER)], False),
+        ([("freeze-links", FOLLOWER, LEADER)], True),
+        ([("pause", LEADER)], True),
+        ([("slow-disk", FOLLOWER)], True),
+    ],
+)
+def test_outage_needs_a_fault_of_the_node_or_its_leader(reply, waits_ms, faults, is_explained):
+    assert (verdict_on(reply, faults, waits_ms=waits_ms) is None) == is_explained
+
+
+def test_cause_expires():
+    assert verdict_on(NO_QUORUM, [("pause", LEADER)], after_ms=2500).kind == "unexplained"
+
+
+def test_cause_must_be_of_the_right_kind():
+    full = b"-MISCONF this node cannot write to its disk\r\n"
+    assert verdict_on(full, [("full-disk", FOLLOWER)]) is None
+    assert "GET k got the error 'MISCONF" in verdict_on(full, [("pause", LEADER)]).detail
+    assert verdict_on(b"-ERR internal error\r\n", [("crash-all",)], after_ms=300) is not None
+    assert verdict_on(b"-WRONGTYPE Operation against a key\r\n") is None
+
+
+def test_refused_message_fails_only_a_strict_case():
+    def attach(simulation):
+        process = simulation.cluster.processes[FOLLOWER]
+        simulation.world.at(
+            500 * MS, lambda: process.host.context.log_event("peer message refused", why="a bug")
+        )
+
+    strict, lenient = run_case(QUIET, attach), run_case(replace(QUIET, is_strict=False), attach)
+    assert (strict.violation.kind, lenient.violation) == ("unexplained", None)
+    assert "a bug" in strict.violation.detail
+    assert strict.trace_hash == lenient.trace_hash
+
+
+def test_replies_meet_their_requests_across_chunks_and_pushes():
+    conversation = Conversation(1)
+    sent = encode_command("GET", "a") + encode_command("BLPOP", "b", 0)
+    conversation.on_sent(sent[:-5], 1)
+    conversation.on_sent(sent[-5:], 2)
+    received = [*conversation.on_received(b">1\r\n+push\r\n:1\r\n:"), *conversation.on_received(b"2\r\n")]
+    assert [(each.name, each.sent_ns, each.may_block, reply) for each, reply in received] == [
+        (b"GET", 1, False, 1),
+        (b"BLPOP", 2, True, 2),
+    ]
