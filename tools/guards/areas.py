@@ -92,6 +92,7 @@ TESTS = """
     unit/node/control/*acceptance unit/node/groups/*round_trips unit/node/control/*gateway_roles
     unit/node/control/*metadata_conflicts unit/blocks/coordination/* unit/client/*lease*
     unit/server/disk/*datadir unit/server/disk/*_files simulation/*coordination_seeds simulation/*repairs
+    unit/client/*fencing_tokens unit/client/*etcd_recipes
 """
 MARKERS = "not processes and not mutants"
 # Tests that plant bugs, inspect code or compare traces can fail although the behaviour is correct.
