@@ -9,7 +9,8 @@ of different ages, the newest node would refuse all others for ever. So the node
 2. A node that knows of so many copies that the rest of a group is no majority *accepts* them: it forgets
    their recorded progress, so that their next handshakes pass. Only a fresh refusal shows a copy.
 3. If it hears that another node still refuses one of them, it answers with its decision, once its own link
-   to that copy is up. The other node follows.
+   to that copy is up. The other node follows. If the copy may have restarted, it must first pass a handshake
+   again, because the decision does not cover a second rollback.
 4. It tells the copies that it had refused itself to replicate only with it until their groups have leaders.
    Two copies must not elect one of themselves, which would reuse a term or contradict the newest.
 5. If the newest returns only after the copies have served, there are two histories, and its refusals are
@@ -95,6 +96,10 @@ class Observed:
     """The peers to which this node's link is up, so they have let its handshake pass."""
     ever_passed: Collection[NodeId]
     """The peers whose handshake this process has let pass at any time."""
+    lost_since_passed: Collection[NodeId]
+    """The peers to which the link has been down since their last handshake passed. Each may have restarted on
+    a directory that this node has not checked yet.
+    """
     metadata_quorums: Sequence[Quorum]
     shard_quorums: Iterable[Quorum]
     """Those of all keyspaces. A step reads them at most once, and seldom, so they may be generated."""
@@ -258,7 +263,8 @@ def _hear_refusal(state: State, peer: NodeId, copy: NodeId, observed: Observed) 
         state = replace(state, refusers=state.refusers | {peer})
         return state, [UpdateOwnState(), *_tell_all(copy, observed)]
     if copy in _just_accepted(state, observed):
-        return state, [Send(peer, Notice.ACCEPTED, copy)] if copy in observed.up else []
+        is_same_copy = copy in observed.up and copy not in observed.lost_since_passed
+        return state, [Send(peer, Notice.ACCEPTED, copy)] if is_same_copy else []
     return _count_copy(state, copy, observed) if copy in observed.members else (state, [])
 
 

@@ -131,6 +131,11 @@ class OldCopies:
             members=peers.members,
             up=peers.up,
             ever_passed=peers.last_handshake_ns.keys(),
+            lost_since_passed={
+                peer
+                for peer, lost_ns in peers.link_lost_ns.items()
+                if lost_ns > peers.last_handshake_ns.get(peer, -NEVER)
+            },
             metadata_quorums=self._metadata_quorums(),
             shard_quorums=() if peers.config.is_dormant else self._shard_quorums(),
             other_history_ns=max(other_histories_ns, default=-NEVER),

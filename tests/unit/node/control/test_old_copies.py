@@ -173,6 +173,25 @@ def test_single_copy_is_refused_just_after_copies_were_accepted(seed):
 
 
 @pytest.mark.slow
+def test_accepted_copy_that_goes_back_again_alone_is_refused():
+    cluster, copies = Machines(), {}
+    for node in (1, 2, 3):
+        cluster.write(node)
+        copies[node] = cluster.snapshot(node)
+    cluster.roll_back(copies)
+    cluster.wait_until_ready(1, 2, 3)
+    copy = cluster.snapshot(1)
+    cluster.write("new")
+    cluster.roll_back({1: copy})
+    # Node 3, which has accepted the first copy, hears of the second before it has checked it.
+    for link in ((3, 1), (1, 2)):
+        cluster.dial(*link)
+        cluster.run(5)
+    cluster.pass_time(2000)
+    assert cluster.is_refused(1)
+
+
+@pytest.mark.slow
 def test_copies_are_accepted_when_no_single_member_knows_of_both():
     cluster, copies = Machines(), {}
     for node in (1, 2, 3):
