@@ -18,7 +18,7 @@ of different ages, the newest node would refuse all others for ever. So the node
 
 Invariant: unless there are two histories, a copy is accepted only if some node has seen recent refusals of so
 many nodes that a group cannot work without them. An absent node is not known to be a copy, so absence never
-contributes. Conversely, if such copies and their refusers stay connected, none of the copies stays refused.
+contributes. Conversely, if all nodes stay connected, the copies that stay refused leave a majority.
 
 Nothing here reads a socket or the clock, so a test can enumerate the orders of events. `OldCopies` observes,
 calls `step`, and performs the actions. See docs/decisions/055-old-copies.md for the rest of the guard.

@@ -263,6 +263,9 @@ class Sample:
         if not is_refused:
             self._handle(source, LinkUp(target))
 
+    def out_of_service(self):
+        return {number for number, node in self.nodes.items() if node.standing is not Standing.ADMITTED}
+
     def put_back(self, copy):
         self.nodes = with_lone_copy(self.nodes, copy)
         self.queues = defaultdict(
@@ -294,8 +297,9 @@ def test_minority_of_five_is_accepted_in_no_sampled_order(seed):
         sample = Sample(random, started(5, refusals, absent=random.sample(others, random.randint(0, 2))))
         sample.run(rounds=14)
         assert not sample.accepted, refusals
-        out = {number for number, node in sample.nodes.items() if node.standing is not Standing.ADMITTED}
-        assert out == {copy for refuser, copy in refusals if refuser in sample.nodes}, refusals
+        assert sample.out_of_service() == {copy for refuser, copy in refusals if refuser in sample.nodes}, (
+            refusals
+        )
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -305,7 +309,13 @@ def test_restored_cluster_of_five_serves_and_then_refuses_a_lone_copy_in_sampled
         refusals = random_refusals(random, random.randint(3, 4))
         sample = Sample(random, started(5, refusals))
         sample.run(rounds=16)
-        assert all(map(serves, sample.nodes.values())), refusals
+        # Three copies may be accepted before a fourth is counted with them. That one is then a lone copy.
+        refused = {copy for node in sample.nodes.values() for copy in node.ahead_of}
+        assert len(sample.accepted) >= 3, refusals
+        assert not refused & sample.accepted, refusals
+        assert sample.out_of_service() == refused, refusals
+        if refused:
+            continue
         sample.put_back(copy := random.randint(1, 5))
         sample.run(rounds=5)
         assert not sample.accepted, refusals
