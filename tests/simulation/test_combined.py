@@ -22,10 +22,11 @@ from comity.simulator.shrinking.shrinker import shrink
 def test_seeds_pass_and_restore_unfinished_work(seeds):
     checked = Counter()
     for seed in seeds:
-        result = run_case(combined_case(seed))
+        result = run_case(replace(combined_case(seed), is_strict=True))
         assert result.violation is None, seed
         checked.update(result.restores)
-    for kind in ("points in a migration", "transactions in doubt", "undos", "restored nodes"):
+    unfinished = "points in a migration", "transactions in doubt"
+    for kind in (*unfinished, "undos", "restored nodes", "expired points", "failed steps"):
         assert checked[kind] > 0, kind
 
 

@@ -336,9 +336,12 @@ class Service:
         usual_s, retry_s = housekeeper.interval_s, CLEANUP_RETRY_S
         while not self._ended.wait(min(retry_s, usual_s) if self._cleanup_error else usual_s):
             retry_s = min(2 * retry_s, usual_s) if self._cleanup_error else CLEANUP_RETRY_S
-            housekeeper.run = self.packer.run
-            compact = self.packer.allows_bundles_and_idle_periods
-            self._cleanup_error = housekeeper.run_once(self.nodes.wall_ms(), compact=compact)
+            self._cleanup_error = self.clean_up(housekeeper, self.nodes.wall_ms())
+
+    def clean_up(self, housekeeper: Housekeeper, now_ms: int) -> str:
+        """Make one pass of the housekeeping, and return its first error or ""."""
+        housekeeper.run = self.packer.run
+        return housekeeper.run_once(now_ms, compact=self.packer.allows_bundles_and_idle_periods)
 
     def _watch_target(self) -> None:
         """Check the target periodically and on request."""

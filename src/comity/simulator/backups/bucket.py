@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -9,12 +10,16 @@ from typing import NamedTuple, TypeVar
 from comity.backup.errors import TargetError
 from comity.backup.request_policy import Advance, Requester, TransientError
 from comity.replica import SeededRng
+from comity.simulator.backups.ledger import Ledger
 from comity.simulator.backups.machine import SimulatedRuntime
+from comity.simulator.backups.rules import TargetRules
+from comity.simulator.backups.steps import StepFailures
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 T = TypeVar("T")
 TROUBLES = ("unavailable", "denied", "replies lost", "slow", "late")
+_STEP_FAILURES = ("denied", "denied", "denied", "unavailable", "replies lost", "late", "silent")
 SLOW_MS, LATE_MS = 700, 3000
 
 
@@ -62,19 +67,23 @@ class Version(NamedTuple):
 class Bucket:
     """The objects, and all their earlier versions."""
 
-    def __init__(self, world: EventLoop, stream: SeededRng) -> None:
-        self.world, self.stream = world, stream
+    def __init__(self, world: EventLoop, stream: SeededRng, steps: StepFailures) -> None:
+        self.world, self.stream, self.steps = world, stream, steps
+        self.ledger = Ledger()
+        self.rules: TargetRules | None = None
         self.store = MemoryTarget()
         self.versions = [Version(0, {}, is_damaged=False)]
         self.troubles: list[str] = []
         """The `TROUBLES` that it has now."""
 
-    def note_changes(self, *, is_damage: bool = False) -> None:
-        """Add a version if the objects have changed."""
+    def note_changes(self, listed_ns: int = 0, *, is_damage: bool = False) -> None:
+        """Add a version if the objects have changed. For `listed_ns`, see `TargetRules.on_change`."""
         if (last := self.versions[-1]).objects != self.store.objects:
             self.versions.append(
                 Version(self.world.now_ns, dict(self.store.objects), is_damage or last.is_damaged)
             )
+            if self.rules:
+                self.rules.on_change(self.versions[-1].objects, listed_ns, is_damage=is_damage)
 
     def damage(self) -> None:
         """Delete or truncate an object, as a lifecycle rule or a failing disk would."""
@@ -93,6 +102,8 @@ class BucketClient:
     def __init__(self, bucket: Bucket, runtime: SimulatedRuntime) -> None:
         self._bucket, self._store, self._runtime = bucket, bucket.store, runtime
         self._requester = Requester(self.url, runtime)
+        self.listed_ns = 0
+        """When the process's latest pass of the housekeeping began."""
 
     @property
     def trouble(self) -> str:
@@ -102,29 +113,36 @@ class BucketClient:
         self._requester.waits_out_outages = False
 
     def put(self, name: str, data: bytes) -> None:
-        self._request(partial(self._store.put, name, data), len(data))
+        bucket, is_bundle = self._bucket, name.endswith(".bundle")
+        is_copy = is_bundle and name not in self._store.objects and bucket.ledger.is_copy(name, data)
+        if is_copy and bucket.steps.strike("bundle read-back", "garbled"):
+            data = data[:-1] + bytes([data[-1] ^ 1])
+        step = "bundle upload" if is_bundle else "segment upload"
+        self._request(step, partial(self._store.put, name, data), len(data))
 
     def get(self, name: str) -> bytes | None:
-        return self._request(partial(self._store.get, name))
+        return self._request("download", partial(self._store.get, name))
 
     def get_start(self, name: str, size: int) -> bytes | None:
-        return self._request(partial(self._store.get_start, name, size))
+        return self._request("index read", partial(self._store.get_start, name, size))
 
     def sizes(self) -> dict[str, int]:
-        return self._request(self._store.sizes)
+        return self._request("listing", self._store.sizes)
 
     def delete(self, names: Sequence[str]) -> None:
         # A bucket deletes in no particular order, and may be interrupted.
         names = self._bucket.stream.shuffled(sorted(names))
         for part in filter(None, (names[::2], names[1::2])):
-            self._request(partial(self._store.delete, part))
+            self._request("deletion", partial(self._store.delete, part))
 
-    def _request(self, action: Callable[[], T], upload_bytes: int = 0) -> T:
-        return self._requester.run(partial(self._attempt, action), upload_bytes)
+    def _request(self, step: str, action: Callable[[], T], upload_bytes: int = 0) -> T:
+        return self._requester.run(partial(self._attempt, step, action), upload_bytes)
 
-    def _attempt(self, action: Callable[[], T], advance: Advance) -> T:
-        bucket, results = self._bucket, []
-        trouble = bucket.stream.pick(bucket.troubles or [""])
+    def _attempt(self, step: str, action: Callable[[], T], advance: Advance) -> T:
+        bucket, results, listed_ns = self._bucket, [], self.listed_ns
+        trouble = bucket.steps.strike(step, *_STEP_FAILURES) or bucket.stream.pick(bucket.troubles or [""])
+        if trouble == "silent":
+            self._runtime.sleep(math.inf)
         if trouble == "denied":
             raise TargetError(f"{self.url} cannot be used: access denied")
         if trouble == "unavailable":
@@ -132,7 +150,7 @@ class BucketClient:
 
         def execute() -> None:
             results.append(action())
-            bucket.note_changes()
+            bucket.note_changes(listed_ns)
 
         delay_ns = bucket.stream.below({"slow": SLOW_MS, "late": LATE_MS}.get(trouble, 5) * MILLISECOND_NS)
         bucket.world.after(delay_ns, execute)

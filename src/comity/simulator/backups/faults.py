@@ -11,15 +11,17 @@ from msgspec.structs import replace
 from comity.replica import SeededRng
 from comity.simulator.backups.bucket import TROUBLES
 from comity.simulator.backups.site import BackupSite
+from comity.simulator.backups.steps import STEPS
 from comity.simulator.faults.injector import Nemesis
 from comity.simulator.settings import Fault
 from comity.units import DAY_MS, MILLISECOND_NS
 
 T = TypeVar("T")
-BACKUP_FAULTS = (
+_TIMED_FAULTS = (
     *("backup-kill", "backup-power-cut", "backup-restart", "backup-move", "backup-pause"),
     *("backup-clock", "backup-full-disk", "backup-cut-off", "bucket-trouble", "bucket-damage"),
 )
+BACKUP_FAULTS = (*_TIMED_FAULTS, "backup-step")
 _EVENTS = ("", "", "", "backup-segment", "backup-barrier", "move-sealed", "destructive-command")
 _CLOCK_ERRORS_MS = (-400 * DAY_MS, -60_000, -800, 800, 3000, DAY_MS)
 
@@ -27,7 +29,7 @@ _CLOCK_ERRORS_MS = (-400 * DAY_MS, -60_000, -800, 800, 3000, DAY_MS)
 def plan_backup_faults(stream: SeededRng, nodes: int, duration_ms: int) -> Iterator[Fault]:
     """Yield a few faults, some of them while the bucket is in trouble and segments wait in the spool."""
     for _ in range(stream.pick((0, 1, 2, 3, 4))):
-        kind = stream.pick(("backup-kill", "bucket-trouble", *BACKUP_FAULTS))
+        kind = stream.pick(("backup-kill", "bucket-trouble", *_TIMED_FAULTS))
         fault = Fault(
             at_ms=stream.below(duration_ms),
             kind=kind,
@@ -43,6 +45,13 @@ def plan_backup_faults(stream: SeededRng, nodes: int, duration_ms: int) -> Itera
             yield replace(fault, on=stream.pick(_EVENTS), delay_us=stream.below(5000))
 
 
+def plan_step_failures(stream: SeededRng, duration_ms: int) -> Iterator[Fault]:
+    """Yield failures of some of the `STEPS`, early enough for most of them to be taken afterwards."""
+    for number in range(len(STEPS)):
+        if stream.chance(0.5):
+            yield Fault(at_ms=stream.below(duration_ms * 2 // 3), kind="backup-step", amount=number)
+
+
 def _add(items: list[T], item: T) -> Callable[[], None]:
     items.append(item)
     return lambda: items.remove(item) if item in items else None
@@ -54,11 +63,14 @@ class BackupNemesis(Nemesis):
     def __init__(self, site: BackupSite) -> None:
         super().__init__(site.cluster)
         self._site = site
+        if site.conduct:
+            site.conduct.faults = self.injected_counts
 
     def heal(self) -> None:
         super().heal()
         site = self._site
         site.bucket.troubles.clear()
+        site.steps.armed.clear()
         site.unreachable.clear()
         site.machine.is_full = site.other_machine.is_full = False
         site.start()
@@ -95,6 +107,9 @@ class BackupNemesis(Nemesis):
 
     def _backup_cut_off(self, fault: Fault) -> Callable[[], None]:
         return _add(self._site.unreachable, fault.nodes[0])
+
+    def _backup_step(self, fault: Fault) -> None:
+        self._site.steps.arm(STEPS[fault.amount])
 
     def _bucket_trouble(self, fault: Fault) -> Callable[[], None]:
         return _add(self._site.bucket.troubles, TROUBLES[fault.amount])

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from comity.backup.node_client import REPLY_TIMEOUT_S, Exchange, Nodes
-from comity.node.runtime.messages.backup import JoinBarrier, PauseWrites, Request, ResumeWrites, encode
+from comity.node.runtime.messages.backup import (
+    GetCatalogue,
+    JoinBarrier,
+    PauseWrites,
+    Request,
+    ResumeWrites,
+    encode,
+)
 from comity.simulator.backups.machine import SimulatedRuntime
+from comity.simulator.backups.steps import NODE_STEPS, StepFailures
 from comity.simulator.harness.blocking_client import BlockingClient
 from comity.simulator.runtime.cluster import Cluster
 from comity.units import MICROSECOND_NS
@@ -30,8 +38,14 @@ class SimulatedNodes(Nodes):
         delays_us: Sequence[int],
         unreachable: Collection[int],
         on_barrier: Callable[[], None],
+        steps: StepFailures,
     ) -> None:
         super().__init__(runtime)
+        self._steps = steps
+        self._unanswered: set[int] = set()
+        """The sequence numbers of the requests whose replies are replaced with errors."""
+        self.on_clock: Callable[[int], None] = lambda _: None
+        self.on_poll: Callable[[Mapping[int, int]], None] = lambda _: None
         self._cluster, self._delays_us, self._unreachable = cluster, delays_us, unreachable
         self._on_barrier, self._arrival = on_barrier, runtime.event()
         self._clients: dict[str, BlockingClient] = {}
@@ -43,6 +57,7 @@ class SimulatedNodes(Nodes):
 
     def wall_ms(self) -> int:
         now_ms = super().wall_ms()
+        self.on_clock(now_ms)
         earlier = self.windows.get(now_ms + 1)  # The times of points are rounded up.
         from_ns = earlier.from_ns if earlier else self._barrier_ns
         self.windows[now_ms + 1] = Window(from_ns, self._cluster.world.now_ns)
@@ -81,9 +96,15 @@ class SimulatedNodes(Nodes):
         super().close_link(address, reason)
 
     def _transmit(self, address: str, sequence: int, request: Request) -> bool:
-        if client := self._clients.get(address):
-            client.send(("COMITY.BACKUP", encode(request)))
-        return client is not None
+        if (client := self._clients.get(address)) is None:
+            return False
+        if isinstance(request, GetCatalogue):
+            self.on_poll(request.fetched)
+        failure = self._steps.strike(NODE_STEPS.get(type(request), ""), "refused", "reply lost")
+        if failure:
+            self._unanswered.add(sequence)
+        client.send(("COMITY.BACKUP", b"" if failure == "refused" else encode(request)))
+        return True
 
     def _receive(self, within_s: float) -> None:
         if within_s:
@@ -94,7 +115,8 @@ class SimulatedNodes(Nodes):
                 client.replies.clear()
                 client.close()
             while client.replies and (calls := self._links[address].calls):
-                reply = client.replies.popleft()
-                self._on_reply(address, next(iter(calls)), reply if isinstance(reply, bytes) else None)
+                reply, sequence = client.replies.popleft(), next(iter(calls))
+                is_answer = isinstance(reply, bytes) and sequence not in self._unanswered
+                self._on_reply(address, sequence, reply if is_answer else None)
             if not client.connection:
                 self.close_link(address, "connection closed")

@@ -9,22 +9,28 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.backup.archive import Archive
+from comity.backup.archive import ENCRYPTED, PLAIN, Archive
 from comity.backup.errors import BackupError, DamageError
-from comity.backup.format import Pack, PackName
+from comity.backup.format import PARTIAL, Entries, Pack, PackName, parse_pack_name
+from comity.backup.housekeeping import Housekeeper
 from comity.backup.service import Plan, Service
 from comity.backup.spool import Spool
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
 from comity.replica import SeededRng
 from comity.simulator.backups.bucket import Bucket, BucketClient
+from comity.simulator.backups.conduct import Conduct
 from comity.simulator.backups.links import SimulatedNodes, Window
 from comity.simulator.backups.machine import Machine, SimulatedRuntime
+from comity.simulator.backups.rules import Pass, TargetRules
+from comity.simulator.backups.steps import StepFailures
+from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.blocking_client import BlockingClient
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Backup
 from comity.units import MILLISECOND_NS
 
 CLUSTER_ID = "simulated"
+SPOOL = Path("spool")
 RESTART_NS = 200 * MILLISECOND_NS
 
 
@@ -41,7 +47,11 @@ class BackupSite:
     def __init__(self, cluster: Cluster, options: Backup) -> None:
         self.cluster, self.options, self.world = cluster, options, cluster.world
         self.stream = SeededRng(cluster.case.seed, "backup")
-        self.bucket = Bucket(self.world, self.stream)
+        self.steps = StepFailures(cluster)
+        self.bucket = Bucket(self.world, self.stream, self.steps)
+        self.conduct = Conduct(cluster) if cluster.case.is_strict else None
+        if cluster.case.is_strict:
+            self.bucket.rules = TargetRules(self.world, self.bucket.ledger, options.keep_s)
         self.key = b"k" * 32 if options.is_encrypted else b""
         self.machine, self.other_machine = Machine("a"), Machine("b")
         self.processes: dict[Machine, BackupProcess] = {}
@@ -64,15 +74,45 @@ class BackupSite:
             process.runtime.threads.kill()
             process.nodes.close()
 
+    def check_leftovers(self) -> None:
+        """Check a backup that has caught up. Raises `ViolationFound`."""
+        process = self.processes.get(self.machine)
+        if not (self.conduct and process and process.service):
+            return
+        files = set(filter(None, map(parse_pack_name, self.machine.sizes(SPOOL))))
+        if left := files.difference(process.service.spool.queued):
+            raise ViolationFound("retention", f"{min(left)} has stayed in the spool")
+        points = [each for each in self.bucket.ledger.segments if each.is_whole]
+        if self.options.snapshot_s and points[0] in points[-1].needs:
+            self.conduct.require_fault("has never replaced its first snapshots")
 
-class _WatchedSpool(Spool):
-    def __init__(self, archive: Archive, max_bytes: int, on_add: Callable[[PackName, Pack], None]) -> None:
-        super().__init__(archive, Path("spool"), max_bytes)
-        self._on_add = on_add
 
-    def add(self, name: PackName, pack: Pack) -> int:
-        self._on_add(name, pack)
-        return super().add(name, pack)
+class _WatchedArchive(Archive):
+    on_segment: Callable[[PackName, Pack, bytes], None]
+
+    def encode(self, name: str, value: object, headers: tuple[bytes, bytes] = (PLAIN, ENCRYPTED)) -> bytes:
+        data = super().encode(name, value, headers)
+        if isinstance(value, Pack) and (parsed := parse_pack_name(name)):
+            self.on_segment(parsed, value, data)
+        return data
+
+
+class _WatchedService(Service):
+    bucket: Bucket
+    client: BucketClient
+
+    def clean_up(self, housekeeper: Housekeeper, now_ms: int) -> str:
+        bucket, compacts = self.bucket, self.packer.allows_bundles_and_idle_periods
+        start = Pass(bucket.world.now_ns, now_ms, self.packer.run, bucket.ledger.objects)
+        self.client.listed_ns = start.at_ns
+        error = super().clean_up(housekeeper, now_ms)
+        if bucket.rules and not error:
+            bucket.rules.check_pass(start, compacts=compacts)
+        return error
+
+
+class _RegistrationError(BackupError):
+    """The process could not become the cluster's backup."""
 
 
 class BackupProcess:
@@ -82,8 +122,11 @@ class BackupProcess:
         self._site = site
         self.runtime = SimulatedRuntime(site.world, site.machine, site.stream)
         self.nodes = SimulatedNodes(
-            site.cluster, self.runtime, site.options.delays_us, site.unreachable, site.on_barrier
+            site.cluster, self.runtime, site.options.delays_us, site.unreachable, site.on_barrier, site.steps
         )
+        if site.conduct and site.bucket.rules:
+            self.nodes.on_poll, self.nodes.on_clock = site.conduct.on_poll, site.bucket.rules.on_clock
+        self._session = ""
         self.service: Service | None = None
         self.runtime.start(self._main)
 
@@ -96,28 +139,42 @@ class BackupProcess:
             self.service = self._create_service()
             self.service.run(self._on_status)
             self._log("exits")
+            if site.conduct:
+                site.conduct.on_exit()
         except BackupError as error:
             self._log(f"fails: {error}")
+            if site.conduct and isinstance(error, _RegistrationError):
+                site.conduct.require_fault("could not register")
+                site.conduct.failed_starts += 1
+            elif site.conduct:
+                site.conduct.explain("has failed", str(error))
         site.world.after(0, site.kill, self.runtime.machine)
         site.world.after(RESTART_NS, site.start)
 
     def _create_service(self) -> Service:
         site, options = self._site, self._site.options
-        archive = Archive(BucketClient(site.bucket, self.runtime), site.key, self.runtime)
+        client = BucketClient(site.bucket, self.runtime)
+        archive = _WatchedArchive(client, site.key, self.runtime)
+        archive.on_segment = self._on_segment
         try:
             archive.reserve_for_cluster(CLUSTER_ID)
         except DamageError:
             archive.target.delete(["label"])  # As the error tells the operator to.
             raise
-        spool = _WatchedSpool(archive, options.spool_bytes, self._on_segment)
-        session = f"{self.runtime.host_ms() // 1000}_{site.stream.below(1 << 32):08x}"
+        spool = Spool(archive, SPOOL, options.spool_bytes)
+        session = self._session = f"{self.runtime.host_ms() // 1000}_{site.stream.below(1 << 32):08x}"
         earlier = self._register(session)
+        if site.bucket.rules:
+            site.bucket.rules.session = session
         self._log(f"starts as {session}")
         plan = Plan(
             options.keep_s, options.snapshot_s, options.verify_s, options.rate, point_ms=options.point_ms
         )
-        verify = partial(_read_all_segments, Archive(archive.target, site.key, self.runtime))
-        return Service(self.nodes, list(self.nodes.numbers), session, spool, plan, verify, self._log, earlier)
+        verify = partial(_read_all_segments, Archive(client, site.key, self.runtime), site.steps)
+        seeds = list(self.nodes.numbers)
+        service = _WatchedService(self.nodes, seeds, session, spool, plan, verify, self._log, earlier)
+        service.bucket, service.client = site.bucket, client
+        return service
 
     def _register(self, session: str) -> Progress | None:
         """Become the cluster's backup, and return the status of the previous one."""
@@ -128,26 +185,44 @@ class BackupProcess:
         replies = client.call(("COMITY.BACKUP",), change)
         client.close()
         if replies is None or not all(isinstance(each, bytes) for each in replies):
-            raise BackupError(f"node {node} is unavailable")
+            raise _RegistrationError(f"node {node} is unavailable")
         earlier: Progress | None = msgspec.json.decode(replies[0], type=Progress | None)
         return earlier
 
-    def _on_segment(self, name: PackName, pack: Pack) -> None:
+    def _on_segment(self, name: PackName, pack: Pack, data: bytes) -> None:
+        site, at_ns = self._site, self._site.world.now_ns
         if pack.moment is not None:
-            self._site.windows[name] = self.nodes.windows[name.at_ms]
-        self._site.on_segment()
+            site.windows[name] = self.nodes.windows[name.at_ms]
+            at_ns = site.windows[name].from_ns
+        if site.conduct:
+            earlier = site.bucket.ledger.segments
+            if earlier and name.number == 1:
+                site.conduct.explain("has begun a new run")
+            if name.kind == PARTIAL:
+                site.conduct.require_fault("has stored a partial recovery point")
+            if any(isinstance(piece, Entries) and not piece.entries for piece in pack.pieces):
+                site.conduct.require_fault("has started a log over")
+            site.bucket.ledger.add(name, pack, data, self._session, at_ns)
+        site.on_segment()
 
     def _on_status(self, status: Progress) -> None:
         site = self._site
         if self.runtime.machine is site.machine:
             site.status, site.status_ns = status, site.world.now_ns
+        if site.conduct and site.bucket.rules:
+            site.conduct.check_status(status)
+            if status.newest_ms and status.checked_age_ms is not None:
+                checked_ns = site.world.now_ns - (status.checked_age_ms + 1) * MILLISECOND_NS
+                site.bucket.rules.check_claim(self._session, status.newest_ms, checked_ns)
         window = self.nodes.windows.get(status.newest_ms)
         if window and window.from_ns > site.claims[-1].covered_ns:
             site.claims.append(Claim(site.world.now_ns, window.from_ns))
 
 
-def _read_all_segments(reader: Archive) -> str:
+def _read_all_segments(reader: Archive, steps: StepFailures) -> str:
     """Stand in for the test restore, which is another process with a real disk."""
+    if steps.strike("test restore", "failed"):
+        return "the test restore has run out of space"
     try:
         reader.verify_packs(list(reader.list_packs()), lambda *_: None)
     except BackupError as error:

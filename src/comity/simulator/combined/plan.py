@@ -8,7 +8,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.backups.faults import BACKUP_FAULTS, plan_backup_faults
+from comity.simulator.backups.faults import BACKUP_FAULTS, plan_backup_faults, plan_step_failures
 from comity.simulator.combined.clients import COLLECTIONS
 from comity.simulator.combined.history import LEADERLESS, NAMED, Key
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
@@ -28,6 +28,8 @@ RESTORE_EVERY_SEEDS = 4
 RACE_EVERY_SEEDS = 6
 CALM_EVERY_SEEDS = 7
 """These seeds have no fault, so a gap in an undo has no excuse."""
+STEP_FAILURE_SEEDS = 2, 4
+"""The remainders, modulo 6, of the seeds in which single steps of a busy backup fail."""
 _NEED_FULL_REPLICATION = ("rot", "remove", "replace")
 """The faults that take a node away for good, or from keyspaces that were not placed for that."""
 _LOG_MODES = ("raft", "chain", "primary-backup")
@@ -217,6 +219,8 @@ def combined_case(seed: int, mixed: bool | None = False) -> Case:
     case = Case(
         seed=seed, nodes=nodes, duration_ms=DURATION_MS, settings=settings, faults=faults, combined=combined
     )
+    if seed % 6 in STEP_FAILURE_SEEDS:
+        case = _with_step_failures(case, combined)
     if (seed + 1) % CALM_EVERY_SEEDS == 0 and not settings.earlier:
         return replace(case, faults=(), settings=replace(settings, loss=0.0))
     if not features.is_plain:
@@ -226,6 +230,14 @@ def combined_case(seed: int, mixed: bool | None = False) -> Case:
         if stream.chance(0.15) and not settings.earlier
         else with_storage_swarm(case)
     )
+
+
+def _with_step_failures(case: Case, combined: Combined) -> Case:
+    """Let the backup take all its steps within seconds, and make some of them fail."""
+    stream = SeededRng(case.seed, "combined steps")
+    backup = replace(combined.backup, keep_s=stream.pick((1, 2, 3)), snapshot_s=1, verify_s=1)
+    faults = sorted((*case.faults, *plan_step_failures(stream, DURATION_MS)), key=lambda fault: fault.at_ms)
+    return replace(case, faults=tuple(faults), combined=replace(combined, backup=backup))
 
 
 def _with_one_slow_direction(settings: Settings, late: int, nodes: int) -> Settings:

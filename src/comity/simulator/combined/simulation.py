@@ -22,9 +22,11 @@ from comity.simulator.harness.operator import Operator
 from comity.simulator.runtime.threads import Event, Threads
 from comity.simulator.settings import Case, Operation
 from comity.simulator.simulation import STEP_NS, Result, Simulation
-from comity.units import MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 T = TypeVar("T")
+CATCH_UP_S = 20
+"""How long `comity backup stop` waits for a recovery point."""
 
 
 class CombinedSimulation(Simulation):
@@ -92,10 +94,15 @@ class CombinedSimulation(Simulation):
         if problem := self.history.mismatch(state, Window(began_ns, self.world.now_ns)):
             raise ViolationFound("writes", f"the cluster {problem}")
         self._operator.wait_while(partial(self._backup_blocker, began_ns), STEP_NS)
+        self.site.check_leftovers()
 
     def _backup_blocker(self, since_ns: int) -> str | None:
         """Wait as `comity backup stop` does: for a check of the target, and for a new recovery point."""
         site, status = self.site, self.site.status
+        if site.conduct and self.world.now_ns > since_ns + CATCH_UP_S * SECOND_NS:
+            raise ViolationFound(
+                "liveness", f"the backup has not caught up in {CATCH_UP_S} s: {status.trouble}"
+            )
         age_ms = status.checked_age_ms
         if age_ms is None or site.status_ns - age_ms * MILLISECOND_NS < since_ns:
             if leader := self.cluster.leader():
@@ -118,4 +125,7 @@ class CombinedSimulation(Simulation):
     def _result(self, violation: Violation | None, unknown: int) -> Result:
         outcomes = Counter[str](each.outcome for each in (*self.history.writes, *self.history.commands))
         result = super()._result(violation, unknown)
-        return replace(result, operations=dict(outcomes), restores=dict(self._restores.counts))
+        counts = self._restores.counts + Counter({"failed steps": self.site.steps.struck.total()})
+        if rules := self.site.bucket.rules:
+            counts += Counter({"expired points": rules.expired_points})
+        return replace(result, operations=dict(outcomes), restores=dict(counts))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from comity.backup import event_cut, spool
+from comity.backup import event_cut, housekeeping, spool
 from comity.backup.event_cut import EventCut
 from comity.backup.image import Image
 from comity.backup.service import Service
@@ -80,6 +80,20 @@ MUTANTS: tuple[Mutant, ...] = (
                 lambda self: max((each.at_ms for each in self.spool.queued), default=self.spool.newest_ms),
             ),
         ),
+        combined=True,
+    ),
+    Mutant(
+        name="retention-counts-every-point-as-old",
+        wrong="the backup deletes all that its newest recovery point does not need",
+        rule="a recovery point expires only once a later one is as old as the retention period",
+        replacements=((housekeeping, "latest_times_ms", lambda names, _: dict.fromkeys(names, 0)),),
+        combined=True,
+    ),
+    Mutant(
+        name="retention-deletes-nothing",
+        wrong="the backup keeps expired segments",
+        rule="a pass of the housekeeping leaves no object that had expired",
+        replacements=((housekeeping, "expired_packs", always([])),),
         combined=True,
     ),
 )
