@@ -140,6 +140,14 @@ def test_records_come_back_from_segments_and_bundles_during_compaction(seed, mon
     total = sum(len(data) for name, data in target.objects.items() if name != "label")
     assert total - sum(each.index_bytes for each in bundles) == sum(sizes), "a segment is stored twice"
 
+    points = [name for name in packs if name.kind == WHOLE]
+    for horizon in draw.sample(points, min(2, len(points))):
+        first = max(name.first for name in points if name.at_ms <= horizon.at_ms)
+        first = min((each.first for each in bundles if first in each.numbers), default=first)
+        copy = Archive(MemoryTarget(dict(target.objects)), key, runtime)
+        Housekeeper(copy, "run", 0, str).expire(horizon.at_ms)
+        assert list(copy.list_packs()) == list(packs)[first - 1 :]
+
     for bundle in draw.sample(bundles, min(1, len(bundles))):
         ends = list(accumulate(sizes[bundle.first - 1 : bundle.last]))
         room = min(draw.choice(ends) + draw.choice((-1, 0, 1)), ends[-1] - 1)

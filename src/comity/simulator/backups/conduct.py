@@ -49,9 +49,10 @@ class Conduct:
             raise ViolationFound("backup", f"the backup {setback} without any fault")
 
     def on_exit(self) -> None:
-        """Check that each exit has a cause of its own."""
+        """Check that each exit has a cause of its own. After a move, two processes may replace each other."""
         self._exits += 1
-        if self._exits > self.failed_starts + sum(self.faults.get(kind, 0) for kind in _ENDS):
+        causes = self.failed_starts + sum(self.faults.get(kind, 0) for kind in _ENDS)
+        if self._exits > causes and "backup-move" not in self.faults:
             raise ViolationFound("backup", "the backup has exited without a cause")
 
     def check_status(self, status: Progress) -> None:
