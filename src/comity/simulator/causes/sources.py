@@ -25,7 +25,9 @@ FAULTS: dict[str, Cause] = {
     **_each(Cause.NOTHING, "isolate isolate-leader one-way freeze-links reset-links figure-8"),
     # These must not disturb the cluster.
     **_each(Cause.NOTHING, "copy-disk write-burst configure drift"),
-    **_each(Cause.NOTHING, "backup-kill backup-power-cut backup-restart backup-move backup-pause"),
+    **_each(
+        Cause.NOTHING, "backup-kill backup-power-cut backup-restart backup-move backup-pause backup-step"
+    ),
     **_each(Cause.NOTHING, "backup-clock backup-full-disk backup-cut-off bucket-trouble bucket-damage"),
     **_each(Cause.SLOW, "slow-disk"),
     **_each(Cause.LINK, "slow-link"),
