@@ -25,7 +25,7 @@ From the top layer down (`pyproject.toml` has the exact order):
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
   histories. `byzantine_simulation` extends it to keyspaces with a charter.
 - `runtime` has the simulated clocks, network, disks and processes. A process may be `byzantine`, or run the
-  `previous_release`. The `oracle` checks safety during the run.
+  `previous_release`. The `oracle` checks safety during the run, and `oracles` the rules of Raft and the WAL.
 - `settings`, `sim_profiles` and `errors` define a run's inputs and violations.
 
 To add a fault, write a method of `faults.injector.Nemesis` and list its name in `faults.injector.KINDS` and

@@ -22,7 +22,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     """The category, which shrinking preserves. The main ones:
     - state-machine-safety: different entries were applied at one index.
-    - election-safety: two nodes led the same term.
+    - election-safety: two nodes led the same term, or a vote or an election broke Raft's rules.
+    - durability, commit, membership, stale-read: a step broke a rule of Raft or the WAL; see `oracles`.
     - invariant: a replica or node failed an internal check.
     - linearizability, level, session, order, total, elements, transactions: clients saw impossible results.
     - model: the replies to generated commands, their events or the data after them fit no run of one server.

@@ -182,6 +182,7 @@ class Simulation:
                 if self.recovers:
                     self._recover()
             unknown = self._check_histories()
+            self.cluster.oracle.check_reads()
         except ViolationFound as found:
             violation = self._violation(found.kind, found.detail, found.node, found.guilt)
         except Exception as error:  # noqa: BLE001 - a crash of the program is a finding too
@@ -370,11 +371,13 @@ class Simulation:
         """Return why the nodes do not yet write the newest format that all support, or None if they do.
 
         If a rolling upgrade is pending, also request its finalization. A permanently failed node may
-        legitimately block the upgrade, so the result is None then.
+        legitimately block the upgrade, but the others must still agree.
         """
         hosts = [process.host for process in live if process.host is not None]
         newest = min(host.config.formats.newest for host in hosts)
         written = {host.context.format for host in hosts}
+        if self.case.is_strict and len(written) > 1 and len(live) < len(self.cluster.processes):
+            return f"nodes write different cluster format versions: {sorted(written)}"
         if written != {newest} and len(live) == len(self.cluster.processes):
             if self.case.settings.earlier:
                 live[0].send_command("COMITY.FINALIZE")

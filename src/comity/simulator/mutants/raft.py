@@ -13,7 +13,7 @@ from comity.protocols.raft.follower import RaftFollower
 from comity.protocols.raft.leader import RaftLeader
 from comity.protocols.raft.messages import AppendReply
 from comity.protocols.raft.records import hard_state_record
-from comity.replica import Members, NodeId, Send
+from comity.replica import Members, NodeId, Record, Send
 from comity.replica.logged import DurableLog, Entry
 from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.simulator.mutants import plans
@@ -64,6 +64,11 @@ def start_with_all_committed(self: RaftCore, now_ns: int) -> None:
     if self.log.commit < self.log.last:
         self.log.commit_to(self.log.last)
         self.configurations.commit_to(self.log.last)
+
+
+def checkpoint_without_vote(self: RaftCore) -> list[Record]:
+    """Begin a WAL segment with the term, but without the vote."""
+    return [hard_state_record(self.term, 0), *self.log.checkpoint(), *self.committed_terms.checkpoint()]
 
 
 def all_other_members(self: Elections) -> list[NodeId]:
@@ -145,6 +150,13 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a node votes once per term and persists the vote first (Raft paper 5.2, figure 2)",
         replacements=((Elections, "write_hard_state", write_no_vote),),
         plan=voter_and_leader_crashes,
+        nodes=3,
+    ),
+    Mutant(
+        name="checkpoint-without-vote",
+        wrong="a new WAL segment resets the stored vote",
+        rule="a node keeps its vote for as long as it is in that term (Raft paper, figure 2)",
+        replacements=((RaftCore, "checkpoint", checkpoint_without_vote),),
         nodes=3,
     ),
     Mutant(
@@ -230,7 +242,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node votes for a candidate that lacks committed entries",
         rule="a candidate's log must be at least as up to date as the voter's (Raft paper 5.4.1)",
         replacements=((Elections, "is_up_to_date", always(True)),),
-        plan=split_leaders,
+        plan=plans.storm,
     ),
     Mutant(
         name="commits-alone",

@@ -100,6 +100,7 @@ class RewindSimulation(Simulation):
             self.world.run_until(self.world.now_ns + plan.lease_ms * MILLISECOND_NS)
         self.restored_ns = self.world.now_ns
         cluster.oracle.has_forked = True
+        cluster.oracle.abandon_history(cluster.processes.keys() - rollback.nodes)
         self.world.run_until(start_ns)
         self.advice.watch()
         self._split(rollback.nodes[0], plan.splits[1])

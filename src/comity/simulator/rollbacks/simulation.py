@@ -90,8 +90,7 @@ class RollbackSimulation(Simulation):
             self._operator.wait_while(partial(self._pending_upgrade, fault), PAUSE_NS)
         if fault.kind == ROLLBACK and self.case.rollback in (CLUSTER, LONE_NODE):
             self._last_lost = self._sent
-            self.cluster.oracle.committed.clear()
-            self.cluster.oracle.leaders.clear()
+            self.cluster.oracle.abandon_history()
 
     def _pending_upgrade(self, finalize: Fault) -> str | None:
         newest = min(each.formats.newest for each in self.cluster.processes.values())

@@ -184,6 +184,8 @@ class Environment(ABC):
         # A keyspace that may lose acknowledged writes can legitimately apply different entries at one index.
         if isinstance(group, LogReplica) and not (self.trial.loses and group.number != 0):
             self.oracle.watch(node, group)
+        elif isinstance(group, LogReplica) and self.case.is_strict:
+            self.oracle.watch_lossy(node, group)
         under_test = not self.trial.prefix or self.trial.transactions or group.name.partition(":")[0] == NAME
         if under_test and (group.has_log or group.keyed):
             self.codecs[group.number] = group.protocol.codec

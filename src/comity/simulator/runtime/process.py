@@ -25,6 +25,7 @@ from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher
 from comity.simulator.byzantine.charters import charter_of, faulty_node_for, signing_key_of
 from comity.simulator.byzantine.faulty_node import FaultyNode
 from comity.simulator.errors import ViolationFound
+from comity.simulator.oracles.disks import DiskOracle
 from comity.simulator.previous_release import PREVIOUS_FORMATS, check_readable
 from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.cpu import Processor
@@ -116,6 +117,8 @@ class Process:
         self.engine: MemoryEngine = DamagedEngine() if settings.repairs else MemoryEngine()
         self.repair = SimulatedRepair(self)
         self.volume = Volume(self.case, number)
+        is_audited = self.case.is_strict and not self.case.liars  # Liars forge Raft's messages.
+        self._disk_oracle = DiskOracle(self, environment.oracle.histories) if is_audited else None
         self.host: Host | None = None
         self.generation = 0
         self.listening = False
@@ -153,6 +156,10 @@ class Process:
     def directory(self) -> str:
         """The name of the data directory in use."""
         return self.volume.name
+
+    @property
+    def is_on_empty_disk(self) -> bool:
+        return self.volume.unmounted is not None
 
     @property
     def start_count(self) -> int:
@@ -198,6 +205,8 @@ class Process:
         if self.case.settings.keeps_segments:
             journal.keep_segments_in(self.disk.store)
         self.disk.kept = journal.kept
+        if self._disk_oracle is not None:
+            self._disk_oracle.on_boot(cipher)
         try:
             self._start_host(journal)
         except EngineError as error:
@@ -294,6 +303,9 @@ class Process:
         return self.engine
 
     def _watch_replica(self, group: Replica) -> None:
+        is_dormant = self.host is not None and self.host.config.is_dormant  # Then it ignores its disk.
+        if self._disk_oracle is not None and not is_dormant:
+            self.environment.oracle.watch_steps(group, self._disk_oracle)
         self.environment.watch_replica(self.number, group)
 
     def crash(self, why: str = "crash") -> None:
@@ -500,8 +512,14 @@ class Process:
             return None
         self.world.trace(frame)
         disk.begin(WalWrite(sequence, max(disk.files), frame, creates=False))
-        disk.complete()
+        self._complete_write()
         return 0
+
+    def _complete_write(self) -> WalWrite:
+        write = self.disk.complete()
+        if self._disk_oracle is not None:
+            self._disk_oracle.on_written(write)
+        return write
 
     def link_made(self, generation: int, peer: int) -> None:
         if self.host is not None:
@@ -636,6 +654,8 @@ class Process:
     def _perform_effects(self, turn: Turn) -> None:
         if self.environment.event_watcher is not None and self.host is not None:
             self.environment.event_watcher.on_output(self.host, turn)
+        if turn.frames and self._disk_oracle is not None:
+            self._disk_oracle.on_frames(turn.frames)
         if self.crash_in_turn and (turn.frames or turn.wal_write or turn.replies):
             self._perform_some_and_crash(turn)
             return
@@ -790,7 +810,7 @@ class Process:
         if self.hung_work is not None:
             self.hung_work[DiskWork.WAL] = (self.world.now_ns, partial(self._on_write_finished, generation))
             return
-        write = self.disk.complete()
+        write = self._complete_write()
         if self._offers_fast_path(generation):
             self._step(self.host.fast_path.on_wal_written, write.sequence)
         else:

@@ -121,6 +121,10 @@ class MemoryEngine:
             raise _disk_full()
         self._writes_rejected = False
 
+    def synced_value(self, key: bytes) -> bytes | None:
+        """Return the value that a key had at the last `sync`."""
+        return self._unsynced.get(key, self._data.get(key))
+
     def crashed(self) -> MemoryEngine:
         """Return a new engine with the content as of the last `sync`, as a crash would leave it."""
         content = dict(self._data)
