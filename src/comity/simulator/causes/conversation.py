@@ -8,12 +8,15 @@ from typing import Any, NamedTuple
 
 import hiredis
 
+from comity.formats import resp
+
 _UNPAIRED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE", b"MONITOR"})
 """After these, a node sends more than one reply for each request."""
 _BLOCKING = frozenset(
     b"BLPOP BRPOP BLMOVE BLMPOP BRPOPLPUSH BZPOPMIN BZPOPMAX BZMPOP WAIT WAITAOF COMITY.BACKUP".split()
 ) | {b"BLOCK"}
 """A request with one of these words may wait for as long as it likes."""
+_ON_EVERY_NODE = (b"ACL", b"CLIENT", b"COMITY.", b"CONFIG", b"FT.", b"FUNCTION", b"PUBSUB", b"SCRIPT")
 
 
 class Request(NamedTuple):
@@ -27,6 +30,10 @@ class Request(NamedTuple):
         """The command's name, or that of the one which CLIENT ONCE wraps."""
         words = self.words
         return words[4 if len(words) > 4 and words[1].upper() == b"ONCE" else 0].upper()
+
+    @property
+    def may_need_every_node(self) -> bool:
+        return self.name.startswith(_ON_EVERY_NODE)
 
     @property
     def may_block(self) -> bool:
@@ -51,7 +58,7 @@ class Conversation:
         if self._is_inline is None:
             self._is_inline = not data.startswith(b"*")
         if self._is_inline:
-            data = b"".join(hiredis.pack_command(tuple(line.split())) for line in data.splitlines())
+            data = b"".join(resp.array(list(map(resp.bulk, line.split()))) for line in data.splitlines())
         self._requests.feed(data)
         while words := self._requests.gets():
             name = words[0].upper()

@@ -10,7 +10,7 @@ from comity.simulator.causes.conversation import Request
 from comity.simulator.causes.timeline import Cause, Episode, Timeline
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.network import Link
-from comity.simulator.settings import Fault
+from comity.simulator.settings import Fault, Hardware
 from comity.units import MILLISECOND_NS
 
 
@@ -83,7 +83,13 @@ class Sources:
         self._may_lack_members = False
         self._catalogue_version = 0
         self._cut_links: set[tuple[int, int]] = set()
-        self.timeline.update(Cause.LOAD, (), settings.hardware is not None)
+        limits = settings.hardware or Hardware()
+        self.timeline.update(
+            Cause.LOAD, (), bool(limits.link_bytes_per_s or limits.read_us or limits.command_us)
+        )
+        # A node may wait for its own lease and for that of a peer, or for two elections.
+        waits_ns = (settings.options.get(name, 0) for name in ("lease_ns", "election_max_ns"))
+        self.timeline.aftermath_ns = max(self.timeline.aftermath_ns, 2 * max(waits_ns))
         if "NodeLimits.transfer_rate_bytes" in settings.thresholds:
             self.timeline.aftermath_ns += THROTTLED_SNAPSHOT_NS
         is_far = any(each > FAR_US for row in settings.latencies_us for each in row)
@@ -107,7 +113,7 @@ class Sources:
 
     def on_answered(self, request: Request, now_ns: int) -> None:
         cause = COMMANDS.get(request.name)
-        if cause and (cause is not Cause.CONTENTION or now_ns - request.sent_ns > CONTENDS_AFTER_NS):
+        if cause is not None and (cause is not Cause.CONTENTION or now_ns - request.sent_ns > CONTENDS_AFTER_NS):
             self.timeline.episodes.append(Episode(cause, (), request.sent_ns, now_ns))
 
     def on_log_event(self, node: int, event: str, fields: dict[str, object]) -> None:
@@ -121,7 +127,8 @@ class Sources:
                 # The last stage only removes the old groups, and may wait long for a backup to copy them.
                 is_moving = any(each.stage != CLEARING for each in catalogue.migrations.values())
                 self.timeline.update(Cause.MIGRATION, (), is_moving)
-        self.check_links()
+        elif event == "keyspace has no leader":
+            self.check_links()
 
     def sample(self) -> None:
         """Note the causes that workloads switch on and off directly."""

@@ -30,14 +30,11 @@ _BAD_DISK = Cause.HUNG_DISK | Cause.SLOW | Cause.FULL_DISK
 ELECTION = Symptom(_UNREST | Cause.HANDOVER, on_the_way=AVOIDABLE)
 NEW_VIEW = Symptom(_FAULTS | Cause.MIGRATION | Cause.HANDOVER)
 """The same for a group whose leader the controller chooses."""
-OUTAGE = Symptom(_UNREST | Cause.BACKEND, on_the_way=AVOIDABLE)
-HELD = Symptom(_FAULTS | _MOVES)
+OUTAGE = Symptom(_UNREST | Cause.BACKEND | Cause.LOAD, on_the_way=AVOIDABLE)
+HELD = Symptom(_FAULTS | _MOVES | Cause.LOAD)
 """Any node may coordinate the transaction that holds a lock, or run a step of a migration."""
 CONFLICT = Symptom(HELD.anywhere | Cause.CONTENTION)
-OVERLOAD = Symptom(_FAULTS | _MOVES | Cause.LOAD)
-DELAY = Symptom(OUTAGE.anywhere | _MOVES | Cause.LOAD | Cause.CONTENTION, on_the_way=AVOIDABLE)
-DELAY_ACROSS_GROUPS = Symptom(DELAY.anywhere | AVOIDABLE)
-"""A delay in a cluster with several groups, where a lock may wait for its coordinator."""
+DELAY = Symptom(OUTAGE.anywhere | _MOVES | Cause.CONTENTION, on_the_way=AVOIDABLE)
 CLOSED = Symptom(OUTAGE.anywhere | Cause.UPGRADE, on_the_way=AVOIDABLE)
 
 # fmt: off
@@ -69,15 +66,15 @@ _ERRORS: tuple[tuple[Symptom | None, tuple[str, ...]], ...] = (
         "BUSY ", "TRYAGAIN the transaction kept conflicting", "TRYAGAIN the script kept conflicting",
         "TRYAGAIN the value changed",
     )),
-    (OVERLOAD, ("TRYAGAIN too many",)),
     (HELD, (
         "TRYAGAIN timed out waiting for keys", "TRYAGAIN the keys are migrating",
-        "TRYAGAIN this key has just moved",
+        "TRYAGAIN this key has just moved", "TRYAGAIN too many",
         "TRYAGAIN the keyspace has been reconfigured", "TRYAGAIN keyspace", "TRYAGAIN the leader has not",
         "TRYAGAIN a shard of one of the databases", "CLUSTERDOWN this node is not a replica",
-        "CLUSTERDOWN this node cannot read the format", "INDETERMINATE the change to",
+        "CLUSTERDOWN this node cannot read the format", "CLUSTERDOWN node ",
     )),
-    (Symptom(OUTAGE.anywhere | _MOVES, on_the_way=AVOIDABLE), ("INDETERMINATE ",)),
+    (DELAY, ("INDETERMINATE no answer within",)),
+    (HELD, ("INDETERMINATE ",)),
     (OUTAGE, ("CLUSTERDOWN ", "TRYAGAIN ", "LOADING ")),
 )
 """The errors that depend on the state of the cluster, by their starts. The first match counts."""

@@ -12,8 +12,8 @@ from comity.simulator.causes.conversation import Conversation, Request
 from comity.simulator.causes.sources import Sources, after
 from comity.simulator.causes.symptoms import (
     CLOSED,
+    CONFLICT,
     DELAY,
-    DELAY_ACROSS_GROUPS,
     ELECTION,
     EVENTS,
     NEVER,
@@ -22,7 +22,7 @@ from comity.simulator.causes.symptoms import (
     Symptom,
     symptom_of,
 )
-from comity.simulator.causes.timeline import AFTERMATH_NS, can_avoid
+from comity.simulator.causes.timeline import AFTERMATH_NS, Cause, can_avoid
 from comity.simulator.errors import Violation
 from comity.simulator.runtime.process import Process
 from comity.simulator.sim_profiles import RAFT
@@ -33,6 +33,8 @@ UNEXPLAINED = "unexplained"
 """The kind of violation."""
 NOTICE_NS = 50 * MILLISECOND_NS
 """A node may log a cause, such as a handover, this much later than another node shows its effect."""
+UNPAIRED_NS = 5_000 * MILLISECOND_NS
+"""How long ago an unknown request may have been sent."""
 
 
 class Finding(NamedTuple):
@@ -58,6 +60,7 @@ class Watch:
         self.sources = Sources(cluster)
         self.findings: list[Finding] = []
         self._conversations: dict[int, Conversation] = {}
+        self._sampled_ns = 0
         self._leaders: dict[int, int] = {}
         """The latest leader of each group."""
         self._led_until_ns: dict[int, int] = {}
@@ -99,7 +102,11 @@ class Watch:
         ):
             return True
         near = [each for each in episodes if each.cause in symptom.on_the_way]
-        return bool(near) and not can_avoid(near, finding.needed, finding.groups)
+        # Any node may be the heir of a leader, or the proxy of a node without a replica.
+        needs_any_node = any(each.cause is Cause.HANDOVER for each in episodes) or any(
+            finding.node not in group for group in finding.groups
+        )
+        return bool(near) and (needs_any_node or not can_avoid(near, finding.needed, finding.groups))
 
     def note(self, symptom: Symptom, text: str, node: int, from_ns: int) -> None:
         """Record a symptom that has taken from `from_ns` until now."""
@@ -129,8 +136,11 @@ class Watch:
     def _on_sent(self, process: Process, _generation: int, connection: int, data: bytes) -> None:
         if (conversation := self._conversations.get(connection)) is None:
             conversation = self._conversations[connection] = Conversation(process.number)
-        self.sources.sample()
-        conversation.on_sent(data, self._world.now_ns)
+        now_ns = self._world.now_ns
+        if now_ns > self._sampled_ns + NOTICE_NS:
+            self._sampled_ns = now_ns
+            self.sources.sample()
+        conversation.on_sent(data, now_ns)
 
     def _on_received(self, connection: int, data: bytes) -> None:
         if (conversation := self._conversations.get(connection)) is None:
@@ -139,7 +149,8 @@ class Watch:
         for request, reply in conversation.on_received(data):
             if isinstance(reply, hiredis.ReplyError) and (symptom := symptom_of(str(reply))) is not None:
                 text = f"{_shown(request)} got the error '{reply}'"
-                self.note(symptom, text, conversation.node, request.sent_ns if request else now_ns)
+                sent_ns = request.sent_ns if request else now_ns - UNPAIRED_NS
+                self.note(symptom, text, conversation.node, sent_ns)
             if request is not None:
                 self._end_request(conversation, request)
             conversation.answered_ns = now_ns
@@ -150,9 +161,9 @@ class Watch:
         since_ns = max(request.sent_ns, conversation.answered_ns)
         if now_ns - since_ns > SLOW_NS and not request.may_block:
             text = f"{_shown(request)} waited for {(now_ns - since_ns) // MILLISECOND_NS} ms"
-            self.note(
-                DELAY_ACROSS_GROUPS if len(self._leaders) > 1 else DELAY, text, conversation.node, since_ns
-            )
+            # With several groups, a lock may wait for its coordinator.
+            needs_any_node = len(self._leaders) > 1 or request.may_need_every_node
+            self.note(CONFLICT if needs_any_node else DELAY, text, conversation.node, since_ns)
 
     def _on_closed(self, connection: int) -> None:
         conversation = self._conversations.get(connection)
