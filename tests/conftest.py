@@ -91,3 +91,9 @@ def pytest_collection_finish() -> None:
 def rewrite(request: pytest.FixtureRequest) -> bool:
     """Whether golden files are to be written anew (`pytest --rewrite`)."""
     return bool(request.config.getoption("--rewrite"))
+
+
+@pytest.fixture
+def state_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the simulator's `state_checks` observe the in-memory clusters of a generated test."""
+    monkeypatch.setattr("tests.support.memory_cluster.Cluster.has_state_checks", True)

@@ -199,6 +199,7 @@ class Life:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 60))])
+@pytest.mark.usefixtures("state_checks")
 def test_late_retry_gets_the_first_reply_and_never_runs_again(seed, monkeypatch):
     monkeypatch.setattr(session_export, "PAGE_SESSIONS", 5)
     monkeypatch.setattr(session_export, "PAGE_TOMBSTONES", 20)

@@ -179,5 +179,6 @@ class Life:
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.soak) for n in range(2, 60))])
+@pytest.mark.usefixtures("state_checks")
 def test_transaction_has_the_outcome_that_its_obstacle_demands(seed):
     Life(seed).run()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from comity.formats.versions import SUPPORTED, Formats
@@ -11,12 +12,15 @@ from comity.keyspaces.creation import KeyspaceSpec
 from comity.node import DriverHooks, Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
 from comity.node.clients.connection import MASTER
 from comity.node.fast_path import CollectedOutput
+from comity.node.groups.local import Replica
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.node.storage.kept_segments import MemorySegmentStore
 from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
 from comity.replica import NEVER, Member
 from comity.simulator.runtime.external_backend import SimulatedEngine, execute_call
+from comity.simulator.state_checks.replicas import StateChecks
+from comity.simulator.state_checks.surroundings import Surroundings
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits
@@ -28,6 +32,9 @@ LINGERING_CONNECTIONS = 16
 
 class Cluster:
     """An in-memory cluster of nodes 1 to `count`. Only `run` advances virtual time; all I/O is instant."""
+
+    has_state_checks = False
+    """Whether the simulator's `state_checks` observe the replicas. The fixture of that name sets it."""
 
     def __init__(
         self,
@@ -78,6 +85,9 @@ class Cluster:
         self._needs_turn: set[int] = set()
         self.connections = 0
         self.finished_connections: deque[tuple[int, int]] = deque()
+        self.state_checks = StateChecks(
+            Surroundings(backend=lambda: self.foreign, event_count=lambda: self.now_ns // MILLISECOND_NS)
+        )
         for node in range(1, count + 1):
             self.start(node)
 
@@ -112,9 +122,12 @@ class Cluster:
             7,
             note,
             self.limits,
-            self.hooks(node),
+            self._observing(node, self.hooks(node)) if self.has_state_checks else self.hooks(node),
         )
         self.hosts[node] = host
+        if self.has_state_checks:
+            for replica in host.router.replicas.values():
+                self.state_checks.watch(node, replica)
         self.step_outputs[node] = CollectedOutput(partial(self.write_now, node))
         self._undelivered[node] = deque()
         if self.fast_path:
@@ -129,6 +142,13 @@ class Cluster:
                 self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                 self.hosts[peer].peers.link_up(node)
         self.turn(node)
+
+    def _observing(self, node: int, hooks: DriverHooks) -> DriverHooks:
+        def on_replica_created(replica: Replica) -> None:
+            hooks.on_replica_created(replica)
+            self.state_checks.watch(node, replica)
+
+        return replace(hooks, on_replica_created=on_replica_created)
 
     def configured(self, config: HostConfig) -> HostConfig:
         """Return the configuration with which a node starts. Subclasses override this to add settings."""

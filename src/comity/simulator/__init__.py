@@ -24,6 +24,7 @@ From the top layer down (`pyproject.toml` has the exact order):
 - `causes` requires a cause for each error and delay, in all of these workloads.
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their
   histories. `byzantine_simulation` extends it to keyspaces with a charter.
+- `state_checks` checks transactions, retries, migrations and stored state as the replicas apply entries.
 - `runtime` has the simulated clocks, network, disks and processes. A process may be `byzantine`, or run the
   `previous_release`. The `oracle` checks safety during the run, and `oracles` the rules of Raft and the WAL.
 - `settings`, `sim_profiles` and `errors` define a run's inputs and violations.

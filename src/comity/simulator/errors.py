@@ -33,6 +33,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
     - derived-state: an index, a count or a feed's size does not fit a replica's data.
+    - stored-state, exactly-once, migration: see `state_checks`.
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - refusal: a node whose disk is intact was refused as one that has lost data, or an old copy was not.

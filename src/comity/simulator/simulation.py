@@ -25,6 +25,8 @@ from comity.simulator.runtime.step_limit import step_limit
 from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.sim_profiles import NAME
+from comity.simulator.state_checks.replicas import StateChecks
+from comity.simulator.state_checks.surroundings import Surroundings
 from comity.simulator.workloads import transactions
 from comity.simulator.workloads.clients import SimulatedClient
 from comity.simulator.workloads.collections import CollectionChecker
@@ -147,6 +149,19 @@ def _create_as_previous_release(cluster: Cluster) -> None:
     leader.deliver(leader.generation, change, edit, NAME, lambda now: NAME in now.keyspaces, lambda _: None)
 
 
+def _attach_state_checks(cluster: Cluster) -> StateChecks:
+    checks = StateChecks(
+        Surroundings(
+            backend=lambda: cluster.backend_link.engine,
+            event_count=lambda: cluster.world.event_count,
+            damaged_nodes=cluster.damaged_nodes,
+            has_wrong_clocks=any(fault.kind in ("jump", "wrong-clock") for fault in cluster.case.faults),
+        )
+    )
+    cluster.replica_watchers.append(checks.watch)
+    return checks
+
+
 class Simulation:
     """Runs one case: a cluster with its clients and faults."""
 
@@ -154,6 +169,7 @@ class Simulation:
         self.case = case
         self.cluster = Cluster(case, protocols)
         self.world = self.cluster.world
+        self.state_checks = _attach_state_checks(self.cluster) if case.is_strict and not case.liars else None
         self.collection_checker = CollectionChecker()
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.simulator.harness.derived_state import find_stale_state
+from comity.simulator.state_checks.derived_state import find_stale_state
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.limits import StoreLimits

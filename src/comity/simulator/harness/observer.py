@@ -13,9 +13,9 @@ from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.backend_rows import stored_keys
-from comity.simulator.harness.derived_state import find_stale_state
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze
 from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.state_checks.derived_state import find_stale_state
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.state.probe_keys import is_probe_key
 

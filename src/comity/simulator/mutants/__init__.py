@@ -49,6 +49,7 @@ from comity.simulator.mutants import (
     stopped_time,
     stopping,
     transactions,
+    unread_state,
     values,
     versions,
 )
@@ -81,6 +82,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *moving.MUTANTS,
     *transactions.MUTANTS,
     *atomicity.MUTANTS,
+    *unread_state.MUTANTS,
     *backup.MUTANTS,
     *change_feed.MUTANTS,
     *expiry.MUTANTS,

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from comity.checkers import History, Recorder
 from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node import Host
+from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.replica import Protocol
 from comity.simulator.runtime.environment import CLIENT_DELAY_NS, Environment, Protocols
@@ -25,6 +27,8 @@ class Cluster(Environment):
         self, case: Case, protocols: Protocols | None = None, world: EventLoop | None = None
     ) -> None:
         super().__init__(case, protocols, world)
+        self.replica_watchers: list[Callable[[int, Replica], None]] = []
+        """Like `watchers`, for the replicas of all groups."""
         process_type = Process if case.settings.hardware is None else LimitedProcess
         self.processes = {number: process_type(self, number) for number in range(1, case.nodes + 1)}
         for process in self.processes.values():
@@ -41,6 +45,11 @@ class Cluster(Environment):
         """Counter key -> [acknowledged INCRs, INCRs with an unknown outcome]."""
         self._next_process = 0
         """The last history process ID allocated; unrelated to `processes`."""
+
+    def watch_replica(self, node: int, group: Replica) -> None:
+        super().watch_replica(node, group)
+        for watcher in self.replica_watchers:
+            watcher(node, group)
 
     def leader(self) -> Process | None:
         """Return the unpaused leader of the keyspace under test, or else of the metadata group, or None.

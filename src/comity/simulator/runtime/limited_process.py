@@ -90,7 +90,7 @@ class LimitedProcess(Process):
 
     def _watch_replica(self, group: Replica) -> None:
         super()._watch_replica(group)
-        if not isinstance(group, LogReplica) or "apply" in vars(group.machine):
+        if not isinstance(group, LogReplica) or "try_read" in vars(group.machine):
             return
         machine, command_us = group.machine, self._hardware.command_us
         apply, read = machine.apply, machine.try_read

@@ -6,6 +6,7 @@ There is no block cache. A missing key costs nothing, as with a Bloom filter.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from comity.store.engines.memory import MemoryEngine, MemoryView
@@ -23,6 +24,15 @@ class MeteredEngine:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._source, name)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Report no reads during the block."""
+        on_read, self._on_read = self._on_read, lambda: None
+        try:
+            yield
+        finally:
+            self._on_read = on_read
 
     def get(self, key: bytes) -> bytes | None:
         value = self._source.get(key)

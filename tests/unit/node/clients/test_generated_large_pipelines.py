@@ -203,6 +203,7 @@ def test_disconnect_frees_early_replies():
 
 
 @pytest.mark.parametrize("seed", [0, *[pytest.param(each, marks=pytest.mark.soak) for each in range(1, 8)]])
+@pytest.mark.usefixtures("state_checks")
 def test_pipeline_runs_each_write_once_if_a_replica_dies_before_it_replies(seed):
     cluster, value = started(4, SocketCluster, bounds=BOUNDS, limits=LIMITS), b"x" * LARGE_BYTES
     admin, client = Client(cluster, 2), Client(cluster, 1)

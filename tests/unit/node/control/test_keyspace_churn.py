@@ -136,6 +136,7 @@ class Churn:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.usefixtures("state_checks")
 def test_nodes_converge_and_all_clients_get_replies_under_churn(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

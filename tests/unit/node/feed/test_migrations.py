@@ -175,5 +175,6 @@ def run_workload(seed):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.usefixtures("state_checks")
 def test_each_change_appears_once_and_in_order_under_migrations_and_crashes(seed):
     run_workload(seed)

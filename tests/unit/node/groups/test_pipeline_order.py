@@ -30,6 +30,7 @@ def cluster_with(mode: str, cluster: Cluster | None = None) -> Cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["quorum", "paxos", "gossip", ENGINE])
+@pytest.mark.usefixtures("state_checks")
 def test_pipeline_replies_as_if_its_commands_were_sent_one_by_one(mode: str) -> None:
     cluster, draw = cluster_with(mode), random.Random(1)
     for level in cluster.hosts[1].router.by_name[b"k"].guarantees.levels:

@@ -85,6 +85,7 @@ def test_mutant_of_a_shared_rule_breaks_the_steps(monkeypatch, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("state_checks")
 def test_each_write_takes_effect_once_under_faults(seed):
     cluster, rng = Shard(is_eager=bool(seed & 1), is_fast=bool(seed & 2)), random.Random(seed)
     clients = [(node, cluster.connect(node)) for node in cluster.hosts for _ in range(3)]

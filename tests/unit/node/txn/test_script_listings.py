@@ -164,6 +164,7 @@ def scan_pages(overlay, *options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.usefixtures("state_checks")
 def test_scan_loop_among_its_own_writes_is_validated_as_one_listing(seed):
     random, names = Random(seed), [b"%d" % number for number in range(200)]
     existing = set(random.sample(names, 150))

@@ -168,6 +168,7 @@ def test_conflict_suspends_shared_commits_for_a_while() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("state_checks")
 def test_shared_commits_are_atomic_across_crashes_and_partitions(seed: int) -> None:
     cluster, keys = sharded()
     spread_leaders(cluster)

@@ -173,6 +173,7 @@ CHANGES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "variety"), [*[(kind, 300) for kind in CHANGES], ("list", 2)])
+@pytest.mark.usefixtures("state_checks")
 def test_patch_has_the_effect_of_a_full_copy(kind: str, variety: int) -> None:
     rng, known, patches = random.Random(variety), TargetCopies(), 0
     source, target = new_context(), new_context()

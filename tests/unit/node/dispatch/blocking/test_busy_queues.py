@@ -170,6 +170,7 @@ def test_returning_workers_are_served_in_arrival_order(node):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["SHARDS 4", "REPLICATION chain", "REPLICATION primary-backup", "cut"])
+@pytest.mark.usefixtures("state_checks")
 def test_busy_workers_get_each_job_once_while_their_keyspace_changes(change):
     cluster, rng = LanCluster(), random.Random(change)
     assert Client(cluster)("KEYSPACE CREATE q") == OK
