@@ -20,6 +20,7 @@ From the top layer down (`pyproject.toml` has the exact order):
   `sweeps` runs scripts while keys expire. All use the operator of `harness`.
 - `logs` plans basic cases whose faults aim at elections, catching up and stored logs.
 - `combined` runs transactions, migrations and flushes at once, beside the real backup of `backups`.
+- `leftovers` checks after each run that no state outlives its retention.
 - `mutants` are deliberate bugs that the checks must find. `plugins` registers external protocols.
 - `causes` requires a cause for each error and delay, in all of these workloads.
 - `simulation` runs the basic clients of `workloads` under `faults`, with optional `scrubs`, and checks their

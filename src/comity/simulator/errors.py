@@ -38,6 +38,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - refusal: a node whose disk is intact was refused as one that has lost data, or an old copy was not.
     - advice: a node has stopped after a restore, and does not say how to bring it back.
+    - leftover: a healed cluster keeps state beyond its retention, see `leftovers`.
     - liveness: the cluster did not recover after the faults ended.
     - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
     - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.

@@ -18,6 +18,7 @@ from comity.simulator.faults.injector import plan_settings_and_faults, random_fa
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.write_bursts import plan_write_bursts
+from comity.simulator.leftovers.aftermath import find_leftover
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
@@ -185,6 +186,8 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
         if attach is not None:
             attach(simulation)
         result = simulation.run()
+        if case.is_strict and simulation.recovers and result.violation is None:
+            result = msgspec.structs.replace(result, violation=find_leftover(simulation))
     if isinstance(simulation, RoundsSimulation):
         result = simulation.checked(result)
     if (violation := result.violation or (watch.verdict() if watch else None)) is None:

@@ -188,6 +188,11 @@ class Simulation:
         """Create a client, without connecting it."""
         return SimulatedClient(self.cluster, plan, self.collection_checker)
 
+    @property
+    def running_clusters(self) -> list[Cluster]:
+        """The clusters that the workload has not shut down."""
+        return [self.cluster]
+
     def run(self) -> Result:
         """Run the workload and faults, let the cluster recover, and check the histories."""
         violation: Violation | None = None

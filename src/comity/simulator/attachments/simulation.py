@@ -63,6 +63,10 @@ class AttachmentSimulation(Simulation):
         self._outcomes: Counter[str] = Counter()
         self._step = ""
 
+    @property
+    def running_clusters(self) -> list[Cluster]:
+        return [each.cluster for each in self._running]
+
     def run(self) -> Result:
         """Run the case. A failed erasure is repeated soon enough to meet the next owner."""
         with patched_attributes(((external_source, "ERASE_RETRY_NS", 2 * RETRY_NS),)):

@@ -75,6 +75,10 @@ class MessageSimulation(Simulation):
     def _running(self) -> list[Application]:
         return [each for each in self._all if each.is_running]
 
+    @property
+    def running_clusters(self) -> list[Cluster]:
+        return [each.cluster for each in self._running]
+
     def run(self) -> Result:
         """Run the case with `SMALL_LIMITS`."""
         with patched_attributes(SMALL_LIMITS):

@@ -64,6 +64,11 @@ class NodeClock:
         if elapsed.clock_name("linux") != "CLOCK_BOOTTIME":
             self._monotonic_ns -= suspended_ns * self._rate // PPM_SCALE
 
+    def skip(self, by_ns: int) -> None:
+        """Move both clocks forward."""
+        self._monotonic_ns += by_ns
+        self._wall_ms += by_ns // 1_000_000
+
     def jump(self, now_ns: int, by_ms: int) -> None:
         """Move the wall clock, as an operator or a time daemon would."""
         self._wall_ms = self.wall(now_ns) + by_ms

@@ -223,6 +223,11 @@ class Environment(ABC):
         """Drop a connection that its client has closed."""
         self._connections.pop(connection, None)
 
+    def dismiss_clients(self) -> None:
+        """End the faults, and tell no client or observer of the network of anything further."""
+        self.healed, self.event_watcher, self.network.on_frame = True, None, None
+        self._connections.clear()
+
     def process_died(self, node: int) -> None:
         """Close the peer and client connections of a crashed node."""
         self.network.process_died(node)

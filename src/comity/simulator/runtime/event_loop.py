@@ -6,7 +6,7 @@ import struct
 import sys
 from collections.abc import Callable
 from hashlib import blake2b
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Any
 
 from comity.simulator.errors import ViolationFound
@@ -58,6 +58,11 @@ class EventLoop:
         """Schedule `action(*arguments)` for `delay_ns` from now."""
         self._sequence += 1
         heappush(self._queue, (self.now_ns + delay_ns, self._sequence, action, arguments))
+
+    def discard_events(self, is_unwanted: Callable[[Callable[..., None]], bool]) -> None:
+        """Cancel the scheduled events whose action is unwanted."""
+        self._queue[:] = [event for event in self._queue if not is_unwanted(event[2])]
+        heapify(self._queue)
 
     @property
     def next_event_ns(self) -> int:

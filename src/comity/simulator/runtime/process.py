@@ -352,6 +352,11 @@ class Process:
             action(*arguments)
         self._wake()
 
+    def skip_time(self, by_ns: int) -> None:
+        """Move the machine's clocks forward, and fire the timers that are then due."""
+        self.clock.skip(by_ns)
+        self._wake()
+
     def stop(self) -> None:
         """Begin a graceful shutdown, after which the process restarts. Does nothing if it is down
         or paused.
