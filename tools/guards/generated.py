@@ -67,6 +67,8 @@ GENERATORS = (
     ("unit/node/groups/test_segment_scan", "exactly_the_applied_entries", 20),
     ("unit/node/groups/test_shard_steps", "once_under_faults", 2),
     ("unit/node/groups/test_shard_steps", "reads_are_current", 2),
+    ("unit/node/runtime/test_peer_round_trips", "exactly_their_messages", 6),
+    ("unit/node/runtime/test_peer_round_trips", "narrow_link", 6),
     ("unit/node/test_time_to_answer", "before_a_default_client", 12),
     ("unit/node/txn/test_direct_transactions", "random_clients", 2),
     ("unit/node/txn/test_own_errors", "whatever_error_they_return", 3),
@@ -105,6 +107,10 @@ GENERATORS = (
     ("unit/store/values/test_replication", "TestReplicas", 1),
     ("unit/store/values/test_short_paths", "due_entries_are_taken", 4),
     ("unit/store/values/test_tree", "TestTrees", 1),
+    ("unit/store/test_round_trips_in_pieces", "pages_of_a_feed", 4),
+    ("unit/store/test_round_trips_in_pieces", "blocks_of_a_backlog", 4),
+    ("unit/store/test_round_trips_in_pieces", "rebuild_a_string", 4),
+    ("unit/store/test_round_trips_in_pieces", "json_document", 4),
 )
 # A run counts as hung after five times this.
 LONGEST_RUN_S = 30

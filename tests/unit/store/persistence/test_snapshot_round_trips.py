@@ -38,7 +38,7 @@ def write(replica, rng, limit, count):
                     [b"SET", key, value, b"EX", b"100"],
                     [b"RPUSH", key, value, b"", value],
                     [b"HSET", key, value, value],
-                    [b"CLIENT", b"ONCE", b"c" + key.hex().encode(), b"1", b"GETSET", key, value],
+                    [b"CLIENT", b"ONCE", b"c" + key, b"1", b"GETSET", key, value],
                     [b"DEL", key],
                 )
             )

@@ -53,9 +53,18 @@ class Writer:
             b"stream": [b"XTRIM", key, b"MAXLEN", b"%d" % self.rng.randrange(9)],
         }[key[:-1]]
 
+    def turn_over(self, key):
+        """Replace all fields of a hash. A copy that loses them before it gets the new one vanishes."""
+        fields = dict.fromkeys(self.elements[key])
+        self.elements[key].append(new := self.rng.randbytes(4))
+        rewrites = [[b"HSET", key, field, b""] for field in fields]
+        return [*rewrites, [b"HSET", key, new, b""], [b"HDEL", key, *fields]]
+
     def change(self, key):
         rng, count = self.rng, size_near(self.rng, SMALL.replicated.node_entries)
         commands = [rng.choice((self.add, self.add, self.remove))(key) for _ in range(count)]
+        if key.startswith(b"hash") and rng.random() < 0.3:
+            commands = self.turn_over(key)
         last = rng.choice(([b"DEL", key], [b"EXPIRE", key, b"500"], [b"PERSIST", key], *[[b"TYPE", key]] * 5))
         self.replica.run(*commands, last)
         if rng.random() < 0.2:
