@@ -186,11 +186,13 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
         if attach is not None:
             attach(simulation)
         result = simulation.run()
-        if case.is_strict and simulation.recovers and result.violation is None:
-            result = msgspec.structs.replace(result, violation=find_leftover(simulation))
     if isinstance(simulation, RoundsSimulation):
         result = simulation.checked(result)
-    if (violation := result.violation or (watch.verdict() if watch else None)) is None:
+    violation = result.violation or (watch.verdict() if watch else None)
+    if violation is None and case.is_strict and simulation.recovers:
+        with patched_attributes(patches), inserted(mutant):
+            violation = find_leftover(simulation)
+    if violation is None:
         return result
     if workload:
         violation = msgspec.structs.replace(violation, **dict.fromkeys(workload.violation_flags, True))

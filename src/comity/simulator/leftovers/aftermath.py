@@ -1,7 +1,7 @@
 """What follows a run that has passed: its clients leave, and each retention passes in turn.
 
 Short retentions pass in virtual time. For the long ones, all machines' clocks skip ahead together, as if they
-had been suspended. The run's result is complete by then, so this changes neither its counts nor its trace hash.
+had been suspended. The run's result is complete by then, so its counts and its trace hash stay.
 """
 
 from __future__ import annotations

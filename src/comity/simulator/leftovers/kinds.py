@@ -62,7 +62,9 @@ def _each(path: str, paths: str, kind: type = object) -> Find:
 
     def owners(process: Process) -> list[Any]:
         found = attrgetter(path)(host_of(process))
-        return [each for each in (found.values() if isinstance(found, dict) else found) if isinstance(each, kind)]
+        return [
+            each for each in (found.values() if isinstance(found, dict) else found) if isinstance(each, kind)
+        ]
 
     return _fields(owners, paths)
 
@@ -88,12 +90,12 @@ def _paxos(paths: str) -> Find:
 
 
 def _backup_sessions(process: Process) -> list[BackupSession]:
-    session = host_of(process).backup._backup_session
+    session = attrgetter("backup._backup_session")(host_of(process))
     return [] if session is None else [session]
 
 
 def _request_memory(process: Process) -> list[str]:
-    counts = host_of(process).context.memory._counts
+    counts = attrgetter("context.memory._counts")(host_of(process))
     return [f"{held_bytes()} bytes for {use.name}" for use, held_bytes in counts if held_bytes()]
 
 
@@ -101,7 +103,7 @@ def _timers(names: str) -> Find:
     wanted = [TimerId[name] for name in names.split()]
 
     def find(process: Process) -> list[str]:
-        timers = host_of(process).context.timers._timers
+        timers = attrgetter("context.timers._timers")(host_of(process))
         return [each.name for each in wanted if each in timers and timers[each].deadline_ns < NEVER]
 
     return find
@@ -110,8 +112,9 @@ def _timers(names: str) -> Find:
 KINDS = (
     # Connections
     Kind("closed connections", REQUEST_S, _node(
-        "clients.connections clients.by_client_id clients.idle_reaper.connections clients.monitor.monitors "
-        "clients.rate_limiter._connections clients.pause.paused_connections clients.held_output._holds")),
+        "clients.connections clients.by_client_id clients.monitor.monitors "
+        "clients.rate_limiter._connections_by_host clients.pause.paused_connections "
+        "clients.held_output._holds")),
     Kind("subscriptions", REQUEST_S, _node("pubsub.channels pubsub.patterns pubsub.shard_channels")),
     Kind("tracked keys", REQUEST_S, _node("tracking.tracking_connections tracking.readers_by_key")),
     Kind("waiters", REQUEST_S, _node(
@@ -126,12 +129,15 @@ KINDS = (
         "pipelines._running scatter_gather._stoppable scatter_gather._local_readers long_scripts._scripts "
         "context.task_callbacks context.disk_reads._waiting context.timeout_extension._waits "
         "blocked_clients.writes_in_flight recorder.repeats._queries")),
-    Kind("pending reads", REQUEST_S, _logs("reads.awaiting_round reads.awaiting_apply reads.cold.waiting machine._long_reads")),
+    Kind("pending reads", REQUEST_S, _logs(
+        "reads.awaiting_round reads.awaiting_apply reads.cold.waiting machine._long_reads")),
     Kind("pending writes", REQUEST_S, _logs(
         "writes.inflight_batches writes.overdue writes.queue.closed_batches writes.queue.waiting_commands "
         "writes.proposer.inflight_batches writes.proposer.forwarded core_callbacks")),
-    Kind("pending requests", REQUEST_S, _keyed("pending_requests waiting_for_capacity cold.requests key_listings.walks")),
-    Kind("pending requests", REQUEST_S, _paxos("proposers.pending_operations reads.inflight reads.new_reads")),
+    Kind("pending requests", REQUEST_S, _keyed(
+        "pending_requests waiting_for_capacity cold.requests key_listings.walks")),
+    Kind("pending requests", REQUEST_S, _paxos(
+        "proposers.pending_operations reads.inflight reads.new_reads")),
     Kind("forwarded requests", REQUEST_S, _each("router.proxies", "requests pool._inflight pool.waiting")),
     Kind("forwarded requests", REQUEST_S, _each("factory.relay_queues._queues", "_inflight")),
     Kind("incomplete messages", MINUTES_S, _each("context.flow._incoming", "_messages")),
@@ -144,7 +150,8 @@ KINDS = (
         "SLICED_COMMANDS BLOCKED_CLIENTS WAITS CLIENT_QUERIES PARKED_CLIENTS LATE_REQUESTS INPUT_ROOM "
         "OUTPUT_ROOM PROXIED_REQUESTS LONG_SCRIPTS FEED_READERS SEARCHES WRITE_DRAIN")),
     # Transactions
-    Kind("locks", REQUEST_S, _logs("machine.context.txns.votes machine.context.txns._writers machine.context.txns._readers")),
+    Kind("locks", REQUEST_S, _logs(
+        "machine.context.txns.votes machine.context.txns._writers machine.context.txns._readers")),
     Kind("transactions", REQUEST_S, _node(
         "coordinator.core.transactions coordinator.core.requests coordinator._wait_queue.waiting "
         "coordinator._wait_queue._reserved_keys coordinator._batches_holding_locks coordinator.claims._own")),
@@ -156,9 +163,11 @@ KINDS = (
         "machine.context.txns.outcomes machine.context.txns.replies machine.context.txns._reply_bytes")),
     # Migrations and dropped keyspaces
     Kind("migrations", MINUTES_S, _node(
-        "metadata_group.catalogue.migrations metadata_group.catalogue.leftovers metadata_group.pending_changes "
-        "reconciler.migration_workers.workers reconciler.dirty_key_feeds._sources router.migration_sources")),
-    Kind("cursors of migrations", MINUTES_S, _logs("machine.migration_cursors machine.context.rows.journals")),
+        "metadata_group.catalogue.migrations metadata_group.catalogue.leftovers "
+        "metadata_group.pending_changes reconciler.migration_workers.workers "
+        "reconciler.dirty_key_feeds._sources router.migration_sources")),
+    Kind("cursors of migrations", MINUTES_S, _logs(
+        "machine.migration_cursors machine.context.rows.journals")),
     Kind("marks of migrations", MINUTES_S, stored.migration_marks),
     Kind("replicas of removed groups", MINUTES_S, stored.unlisted_replicas),
     Kind("records of removed groups", MINUTES_S, stored.groups_without_replica),
@@ -169,7 +178,8 @@ KINDS = (
     Kind("expired rows", MINUTES_S, stored.expired_rows),
     Kind("rows of deleted collections", MINUTES_S, stored.collections_without_key),
     Kind("tombstones", MINUTES_S, _paxos("collector.tombstones")),
-    Kind("search cursors", MINUTES_S, _each("command_modules", "cursors._open runner._runs", AggregateCommands)),
+    Kind("search cursors", MINUTES_S, _each("command_modules", "cursors._open", AggregateCommands)),
+    Kind("searches", REQUEST_S, _each("command_modules", "runner._runs", AggregateCommands)),
     Kind("events of change feeds", HOURS_S, stored.feed_records),
     # Snapshots, logs and the backup
     Kind("open snapshots", MINUTES_S, _logs("machine._storage.sender._open_views")),

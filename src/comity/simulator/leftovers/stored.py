@@ -32,11 +32,13 @@ def host_of(process: Process) -> Host:
 
 
 def replicas(process: Process, kind: type[T]) -> list[T]:
-    """Return the node's replicas of a kind. One that has left its group stays as it is while the group exists."""
+    """Return the node's replicas of a kind. One that has left its group is kept while the group exists."""
     host = host_of(process)
     groups = host.metadata_group.catalogue.keyspaces.values()
     left = {group.number for group in groups if process.number not in group.view.nodes}
-    return [each for number, each in host.router.replicas.items() if number not in left and isinstance(each, kind)]
+    return [
+        each for number, each in host.router.replicas.items() if number not in left and isinstance(each, kind)
+    ]
 
 
 def _overdue_ms(process: Process) -> int:
@@ -72,9 +74,12 @@ def unlisted_replicas(process: Process) -> list[str]:
     """Return the replicas of groups that the catalogue does not have."""
     host = host_of(process)
     listed = {group.number for group in host.metadata_group.catalogue.keyspaces.values()}
+    listed.update(each.number for each in host.byzantine_replicas)
     configured = {keyspace.name for keyspace in host.config.keyspaces}
     return [
-        each.name for number, each in host.router.replicas.items() if number not in listed and each.name not in configured
+        each.name
+        for number, each in host.router.replicas.items()
+        if number not in listed and each.name not in configured
     ]
 
 
@@ -117,10 +122,12 @@ def expiry_entries(process: Process) -> list[bytes]:
 
 
 def collections_without_key(process: Process) -> Iterator[tuple[str, int]]:
-    """Yield the (group, collection) of rows to which no key refers. Indexes have such rows, so they are skipped."""
+    """Yield the (group, collection) of rows to which no key refers, unless the group has an index."""
     for replica in replicas(process, LogReplica):
         owners = {int.from_bytes(place[:8]) for place in _current(process, replica, layout.FAMILY_ROWS)}
-        if not owners or any(_current(process, replica, each) for each in (layout.FAMILY_ORDER, layout.FAMILY_SEARCH)):
+        if not owners or any(
+            _current(process, replica, each) for each in (layout.FAMILY_ORDER, layout.FAMILY_SEARCH)
+        ):
             continue
         for record in _current(process, replica, layout.FAMILY_CELLS).values():
             value = decode_cell(record, replica.machine.context.rows)[layout.VALUE]
@@ -140,7 +147,11 @@ def backlog_records(process: Process) -> list[str]:
 
 def feed_records(process: Process) -> list[str]:
     """Return the groups that have stored events of a change feed."""
-    return [each.name for each in replicas(process, LogReplica) if any(_current(process, each, layout.FAMILY_FEED))]
+    return [
+        each.name
+        for each in replicas(process, LogReplica)
+        if any(_current(process, each, layout.FAMILY_FEED))
+    ]
 
 
 def old_segments(process: Process) -> list[int]:

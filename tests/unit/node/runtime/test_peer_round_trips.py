@@ -50,7 +50,7 @@ def test_frames_of_any_size_carry_exactly_their_messages(seed, monkeypatch):
 @pytest.mark.parametrize("seed", range(12))
 def test_streams_that_share_a_narrow_link_deliver_whole_messages_in_order(seed, monkeypatch):
     rng, serials = random.Random(seed), count()
-    limit, loss = rng.choice((16, 64)), 0.1 * (seed % 2)
+    limit, loss = rng.choice((16, 64)), 0.4 * (seed % 2)
     for name in ("MIN_PART_BYTES", "MAX_PART_BYTES", "BULK_BYTES"):
         monkeypatch.setattr(link, name, limit)
     monkeypatch.setattr(link, "MAX_CONTROL_BYTES", 4)
@@ -60,10 +60,10 @@ def test_streams_that_share_a_narrow_link_deliver_whole_messages_in_order(seed, 
     sender = link.Link(0, lambda: (1, next(serials)), lambda envelope: lanes[envelope[0]], 1 << 30)
     joiner, sent, received, parts = Reassembly(), defaultdict(list), defaultdict(list), 0
     for now_ns in count(0, 1_000_000):
-        if now_ns > 60_000_000 and not sender.waiting:
+        if now_ns > 200_000_000 and not sender.waiting:
             break
         wire = []
-        for _ in range(rng.randrange(3) if now_ns <= 60_000_000 else 0):
+        for _ in range(rng.randrange(3) if now_ns <= 200_000_000 else 0):
             sent[stream := rng.choice(STREAMS)].append(body := bytes_near(rng, limit))
             wire += [(*stream, body)] if sender.admit(now_ns, (*stream, body)) else []
         for group, kind, body in wire + [each for frame in sender.drain(now_ns) for each in frame]:

@@ -1,0 +1,54 @@
+"""A run fails on state that outlives its retention. The named mutants in `retention` show further kinds."""
+
+import pytest
+from msgspec.structs import replace
+
+from comity.node.clients.rate_limits import RateLimiter
+from comity.simulator.generate import case_of, run_case
+from comity.simulator.leftovers import aftermath
+
+SHORT_SEED, LONG_SEED = 0, aftermath.LONG_EVERY_SEEDS - 1
+
+
+def quiet_case(seed):
+    case = case_of(seed, nodes=3, duration_ms=300)
+    return replace(case, faults=(), settings=replace(case.settings, earlier=()))
+
+
+def test_check_changes_nothing_in_the_result_of_a_healthy_run():
+    result = run_case(case := quiet_case(LONG_SEED))
+    assert result.violation is None
+    assert result == run_case(replace(case, is_strict=False))
+
+
+def test_state_of_a_closed_connection_fails_only_a_strict_case(monkeypatch):
+    monkeypatch.setattr(RateLimiter, "on_disconnect", lambda *_: None)
+    violation = run_case(case := quiet_case(SHORT_SEED)).violation
+    assert violation.kind == "leftover"
+    assert "keeps closed connections" in violation.detail
+    assert run_case(replace(case, is_strict=False)).violation is None
+
+
+def stage_half_a_snapshot(storage):
+    storage.engine.write([(storage.group.to_bytes(4) + b"\0\x09\1key", b"value")])
+
+
+def keep_an_outcome(storage):
+    storage._context.txns.keep_replies((1, 1, 1), b"reply")
+
+
+@pytest.mark.parametrize(
+    ("leak", "name"), [(stage_half_a_snapshot, "unfinished snapshots"), (keep_an_outcome, "outcomes")]
+)
+def test_long_retention_passes_in_few_virtual_seconds(leak, name):
+    simulations = []
+
+    def attach(simulation):
+        simulations.append(simulation)
+        process = simulation.cluster.processes[2]
+        simulation.world.at(300_000_000, lambda: leak(process.host.default.machine._storage))
+
+    violation = run_case(quiet_case(LONG_SEED), attach).violation
+    assert (violation.kind, violation.node) == ("leftover", 2)
+    assert name in violation.detail
+    assert simulations[0].world.now_ns < 2 * aftermath.PATIENCE_NS
