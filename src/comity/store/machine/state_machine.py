@@ -847,6 +847,7 @@ class StateMachine:
         self._storage.receiver.stage(
             index, term, members, cursor, next_cursor, data, self._storage.generation
         )
+        self._storage.receiver.applied_at_last_chunk = self.applied
 
     def invalidate_migrations(self, reason: str = REPLACED) -> None:
         """Notify outgoing migrations that any key may have changed."""

@@ -153,6 +153,7 @@ class StateStorage:
             meta=encode_meta(self._meta(position)),
             clears=clears,
             sender=self.sender,
+            receiver=self.receiver,
             stamp_ms=position.stamp_ms,
         )
         self._has_stored_state = True

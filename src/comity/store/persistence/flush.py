@@ -7,7 +7,7 @@ from itertools import chain, repeat
 
 from comity.store.engines import Engine, layout
 from comity.store.engines.layout import VALUE, Cell
-from comity.store.persistence.snapshots import SnapshotSender
+from comity.store.persistence.snapshots import SnapshotReceiver, SnapshotSender
 from comity.store.sessions.client_sessions import ClientRecord, encode_record
 from comity.store.state.expiry import Entry
 from comity.store.values import rows
@@ -36,6 +36,7 @@ class FlushJob:
         "origins",
         "prefix",
         "ranges_to_clear",
+        "receiver",
         "removed_expiries",
         "rows",
         "search_records",
@@ -72,6 +73,7 @@ class FlushJob:
         feed_writes: Iterable[tuple[bytes, bytes | None]] = (),
         search_records: Iterable[tuple[bytes, bytes | None]] = (),
         staged: tuple[Sequence[bytes], Sequence[bytes]] = ((), ()),
+        receiver: SnapshotReceiver | None = None,
     ) -> None:
         self._engine = engine
         self.index = index
@@ -105,6 +107,8 @@ class FlushJob:
         self.ranges_to_clear = clears
         self.sender = sender
         """The group's snapshot sender, whose idle views the flush closes as of `stamp_ms`."""
+        self.receiver = receiver
+        """Its snapshot receiver. Only a job may delete what that has staged, since other jobs add to it."""
         self.stamp_ms = stamp_ms
         self.written = False
         """Whether `run` has completed."""
@@ -117,6 +121,8 @@ class FlushJob:
         """
         self._engine.write(chain.from_iterable(self._puts_by_family()), self.ranges_to_clear)
         self.sender.close_idle(self.stamp_ms)
+        if self.receiver is not None:
+            self.receiver.discard_if_overtaken(self.index)
         self.written = True
 
     def _puts_by_family(self) -> Iterator[Iterable[tuple[bytes, bytes | None]]]:

@@ -230,6 +230,8 @@ class SnapshotReceiver:
         self._split_value_key = b""
         self._parts = Parts(MAX_VALUE_BYTES)
         self.generation = 0
+        self.applied_at_last_chunk = 0
+        """The log index that the replica had applied when it last staged a chunk."""
 
     def stage(
         self,
@@ -304,6 +306,15 @@ class SnapshotReceiver:
         if self._meta is None or self._expected_cursor != b"" or self._parts.missing_bytes:
             raise SnapshotError("the snapshot to install is not complete")
         return self._meta
+
+    def discard_if_overtaken(self, applied: int) -> None:
+        """Delete an unfinished snapshot if the replica has reached its index from the log instead.
+
+        A replica with a divergent history may be past that index, but applies nothing during the transfer.
+        """
+        if self._meta is not None and applied >= max(self._meta.applied, self.applied_at_last_chunk + 1):
+            self._engine.write((), [layout.generation_range(self._group, self.generation, self.generation)])
+            self._reset()
 
     def end(self) -> None:
         """Reset the receiver after the staged snapshot was installed or discarded."""

@@ -304,6 +304,27 @@ def test_an_unfinished_snapshot_is_cleared_after_a_restart(sender: Replica) -> N
     ]
 
 
+def test_an_unfinished_snapshot_is_cleared_once_the_log_has_overtaken_it(sender: Replica) -> None:
+    copy, chunks = Replica(sender.log), chunks_of(sender, 500)
+    stage(copy, chunks[:3])
+    copy.catch_up()
+    copy.flush()
+    assert [*copy.engine.scan(*layout.ALL_GROUPS)] == [*sender.engine.scan(*layout.ALL_GROUPS)]
+    with pytest.raises(SnapshotError):
+        stage(copy, chunks[3:])
+
+
+def test_flush_of_a_divergent_history_keeps_the_snapshot_that_will_replace_it(sender: Replica) -> None:
+    copy, chunks = Replica(Log()), chunks_of(sender, 500)
+    for _ in range(sender.machine.applied + 1):
+        copy.run(words("INCR lost"))
+    stage(copy, chunks[:3])
+    copy.flush()
+    stage(copy, chunks[3:])
+    copy.machine.install_staged(replaces=True)
+    assert copy.machine.digest() == sender.machine.digest()
+
+
 def test_flushall_and_flushes_do_not_affect_staged_snapshot(sender: Replica) -> None:
     copy = Replica(Log())
     chunks = chunks_of(sender, 500)
