@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from comity.node.clients.rate_limits import RateLimiter
+from comity.replica import SnapshotRead
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.leftovers import aftermath
+from comity.units import SECOND_NS
 
 SHORT_SEED, LONG_SEED = 0, aftermath.LONG_EVERY_SEEDS - 1
 
@@ -52,3 +54,23 @@ def test_long_retention_passes_in_few_virtual_seconds(leak, name):
     assert (violation.kind, violation.node) == ("leftover", 2)
     assert name in violation.detail
     assert simulations[0].world.now_ns < 2 * aftermath.PATIENCE_NS
+
+
+def test_idle_shard_closes_a_snapshot_that_nobody_reads():
+    opened = []
+
+    def attach(simulation):
+        process, world = simulation.cluster.processes[2], simulation.world
+
+        def begin_transfer():
+            host = process.host
+            process.deliver(
+                process.generation, host.jobs.queue_snapshot_job, host.default, SnapshotRead(3, 0, b"")
+            )
+
+        world.at(SECOND_NS, process.send_command, "SET", "large", "x" * 5000)
+        world.at(2 * SECOND_NS, begin_transfer)
+        world.at(5 * SECOND_NS // 2, lambda: opened.append(len(process.host.default.machine._storage.sender)))
+
+    assert run_case(replace(quiet_case(LONG_SEED), duration_ms=2500), attach).violation is None
+    assert opened == [1]

@@ -32,7 +32,8 @@ from comity.replica import NEVER, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.replica.logged import LoggedCore
 from comity.store.engines import Engine
 from comity.store.errors import EngineError, SnapshotError
-from comity.units import SECOND_NS
+from comity.store.persistence.snapshots import IDLE_TIMEOUT_MS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 RETRY_NS = 1_000_000_000
 """The delay before the first retry of a failed job. It doubles up to `RETRY_MAX_NS`."""
@@ -114,6 +115,8 @@ class StorageJobs:
     """Whether the event loop must call `tick` after the groups have run."""
     _segment_cache: SegmentCache | None = None
     _segment_cache_until_ns: int = NEVER
+    _snapshots_until_ns: dict[int, int] = field(default_factory=dict)
+    """By group, when its open snapshots count as abandoned. An idle group has no flush to close them."""
     _last_job_id: int = 0
     _queued_jobs: deque[_QueuedJob] = field(default_factory=deque)
     _paced_reads: deque[tuple[_QueuedJob, int]] = field(default_factory=deque)
@@ -386,6 +389,8 @@ class StorageJobs:
         """
         if self.context.now_ns >= self._segment_cache_until_ns:
             self._segment_cache, self._segment_cache_until_ns = None, NEVER
+        if self._snapshots_until_ns:
+            self._close_abandoned_snapshots()
         self._start_due_jobs()
         if self.context.now_ns >= self._stall_check_ns:
             self._check_stall()
@@ -400,6 +405,13 @@ class StorageJobs:
                 self._measured_at_bytes + bounds.flush_bytes // MEASUREMENTS_PER_FLUSH, bounds.unflushed_bytes
             )
         self._reschedule()
+
+    def _close_abandoned_snapshots(self) -> None:
+        for number, until_ns in list(self._snapshots_until_ns.items()):
+            if self.context.now_ns >= until_ns:
+                del self._snapshots_until_ns[number]
+                if isinstance(group := self.replicas.get(number), LogReplicaBase):
+                    self.add("snapshot-read", group.machine.close_snapshots, _nothing)
 
     def _check_stall(self) -> None:
         self._stall_check_ns = self.context.now_ns + STALL_CHECK_NS
@@ -476,11 +488,13 @@ class StorageJobs:
         return sum(group.machine.dirty_bytes() for group in self.replicas.values())
 
     def deadline_ns(self) -> int:
-        """Return when a flush or its check, a retry, a paced read or the end of the segment cache is due."""
+        """Return when a flush or its check, a retry, a paced read or a clean-up is due."""
         if self._queued_jobs and self._running is None:
             return self._retry_at_ns
         due_ns = min(
-            self._stall_check_ns if self._flushing else self._flush_due_ns, self._segment_cache_until_ns
+            self._stall_check_ns if self._flushing else self._flush_due_ns,
+            self._segment_cache_until_ns,
+            *self._snapshots_until_ns.values(),
         )
         return min(due_ns, self._next_paced_read_ns) if self._paced_reads else due_ns
 
@@ -644,6 +658,7 @@ class StorageJobs:
                     return
 
         def then() -> None:
+            self._snapshots_until_ns[group.number] = self.context.now_ns + IDLE_TIMEOUT_MS * MILLISECOND_NS
             for number, (index, cursor, chunk) in enumerate(found, 1):
                 read = replace(request, snapshot=index, cursor=cursor, continues=number < len(found))
                 if chunk is not None and not (chunk.next_cursor or group.is_damaged):

@@ -31,7 +31,7 @@ _SURROUNDINGS = tuple(
 
 
 def find_leftover(simulation: Simulation) -> Violation | None:
-    """Report state that outlives its retention. Nothing is required while a node is missing."""
+    """Report state that outlives its retention. Nothing is required if a node is down or has lost data."""
     clusters, world = simulation.running_clusters, simulation.world
     if not clusters or not all(map(_is_whole, clusters)):
         return None
@@ -64,7 +64,7 @@ def _pass_retentions(clusters: Sequence[Cluster], seed: int) -> None:
 
 def _is_whole(cluster: Cluster) -> bool:
     return not (cluster.case.liars or cluster.has_forked) and all(
-        process.host is not None or number in cluster.replaced_nodes
+        (process.host is not None and process.volume.is_intact) or number in cluster.replaced_nodes
         for number, process in cluster.processes.items()
     )
 

@@ -840,6 +840,10 @@ class StateMachine:
             return None
         return self._storage.sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
 
+    def close_snapshots(self) -> None:
+        """Close the snapshots that are open for other replicas. The rules of `snapshot_chunk` apply."""
+        self._storage.sender.close()
+
     def stage_chunk(
         self, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
     ) -> None:
