@@ -37,6 +37,8 @@ def find_leftover(simulation: Simulation) -> Violation | None:
         return None
     try:
         with step_limit(world, simulation.case):
+            if simulation.cluster in clusters:
+                simulation.nemesis.heal()  # A workload's last check may have injected a fault.
             _pass_retentions(clusters, simulation.case.seed)
     except ViolationFound as error:
         kind, detail, node = error.kind, error.detail, error.node

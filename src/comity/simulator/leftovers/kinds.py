@@ -126,7 +126,7 @@ KINDS = (
     # Requests
     Kind("pending requests", REQUEST_S, _node(
         "clients.parked.late._requests client_commands.queries._pending local_commands._sliced._waiting "
-        "pipelines._running scatter_gather._stoppable scatter_gather._local_readers long_scripts._scripts "
+        "pipelines._running scatter_gather._stoppable long_scripts._scripts "
         "context.task_callbacks context.disk_reads._waiting context.timeout_extension._waits "
         "blocked_clients.writes_in_flight recorder.repeats._queries")),
     Kind("pending reads", REQUEST_S, _logs(
@@ -182,7 +182,7 @@ KINDS = (
     Kind("searches", REQUEST_S, _each("command_modules", "runner._runs", AggregateCommands)),
     Kind("events of change feeds", HOURS_S, stored.feed_records),
     # Snapshots, logs and the backup
-    Kind("open snapshots", MINUTES_S, _logs("machine._storage.sender._open_views")),
+    Kind("open snapshots", MINUTES_S, stored.open_snapshots),
     Kind("replaced or unfinished snapshots", MINUTES_S, stored.unused_generations),
     Kind("backlogs", HOURS_S, stored.backlog_records),
     Kind("log segments", HOURS_S, stored.old_segments),

@@ -88,6 +88,12 @@ def groups_without_replica(process: Process) -> set[int]:
     return {group for group, _ in _generations(process)} - host_of(process).router.replicas.keys()
 
 
+def open_snapshots(process: Process) -> list[str]:
+    """Return the groups that keep a view of the engine for a transfer. Checkpoints do not count."""
+    logs = [each for each in replicas(process, LogReplica) if each not in host_of(process).byzantine_replicas]
+    return [each.name for each in logs if each.machine.stats()["snapshot_views"]]
+
+
 def unused_generations(process: Process) -> list[tuple[int, int]]:
     """Return the copies of a log's data that a snapshot has replaced, or that were never installed."""
     logs = {replica.number for replica in replicas(process, LogReplica)}
