@@ -113,7 +113,9 @@ class Sources:
 
     def on_answered(self, request: Request, now_ns: int) -> None:
         cause = COMMANDS.get(request.name)
-        if cause is not None and (cause is not Cause.CONTENTION or now_ns - request.sent_ns > CONTENDS_AFTER_NS):
+        if cause is not None and (
+            cause is not Cause.CONTENTION or now_ns - request.sent_ns > CONTENDS_AFTER_NS
+        ):
             self.timeline.episodes.append(Episode(cause, (), request.sent_ns, now_ns))
 
     def on_log_event(self, node: int, event: str, fields: dict[str, object]) -> None:

@@ -97,12 +97,9 @@ class Timeline:
 
     def during(self, from_ns: int, to_ns: int) -> list[Episode]:
         """Return the episodes that overlap that time, or whose aftermath does."""
-        return [
-            each
-            for each in self.episodes
-            if each.from_ns <= to_ns
-            and from_ns - each.to_ns <= (SHORT_AFTERMATH_NS if each.cause in _BRIEF else self.aftermath_ns)
-        ]
+        earliest_ns, recent_ns = from_ns - self.aftermath_ns, from_ns - SHORT_AFTERMATH_NS
+        near = [each for each in self.episodes if each.from_ns <= to_ns and each.to_ns >= earliest_ns]
+        return [each for each in near if each.to_ns >= recent_ns or each.cause not in _BRIEF]
 
 
 def can_avoid(
