@@ -105,13 +105,37 @@ def test_mutant_is_reported_with_the_rule_that_it_breaks(name, seed, words):
     assert words in run_case(mutant_case(mutant_named(name), seed)).violation.detail
 
 
-def test_planted_vote_for_a_shorter_log_fails_before_the_election_ends():
+def follower_after_a_run():
     simulations = []
     run_case(mild_case(), simulations.append)
-    voter = simulations[0].cluster.processes[2].host.default.core
+    return simulations[0].cluster.processes[2].host.default
+
+
+def test_planted_vote_for_a_shorter_log_fails_before_the_election_ends():
+    voter = follower_after_a_run().core
     request = RequestVote(voter.term + 1, voter.log.last - 1, voter.log.last_term, transfer=True)
     with patched_attributes(named("votes-for-anybody")), pytest.raises(ViolationFound, match="is behind"):
         voter.receive(0, 3, request)
+
+
+def test_planted_snapshot_must_be_committed_and_not_behind_the_replica():
+    replica = follower_after_a_run()
+    with pytest.raises(ViolationFound, match="takes the replica back"):
+        replica.on_snapshot_installed(replica.core.log.commit - 1, 0)
+    with pytest.raises(ViolationFound, match="is not committed"):
+        replica.on_snapshot_installed(replica.core.log.commit + 100, 0)
+
+
+def test_planted_leader_without_a_committed_entry_fails_at_its_election():
+    simulations = []
+    run_case(mild_case(), simulations.append)
+    cluster = simulations[0].cluster
+    candidate = cluster.processes[2].host.default.core
+    candidate.log.truncate(candidate.log.commit)
+    candidate.elections.term += 1
+    cluster.oracle.histories.groups[0].voters[candidate.term, 2] = {1, 3}
+    with pytest.raises(ViolationFound, match="without committed entry"):
+        candidate.as_leader.begin(0)
 
 
 def test_oracles_do_not_change_a_run():
