@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from comity.backup.format import Pack, PackName
 
@@ -21,6 +21,8 @@ class Segment:
     needs: frozenset[Segment] = frozenset()
     """All that a restore of its recovery point reads. Empty if it has none."""
     is_whole: bool = False
+    bases: dict[int, int] = field(default_factory=dict)
+    """The number of the segment at which the restore of each group begins."""
 
 
 class Ledger:
@@ -43,7 +45,10 @@ class Ledger:
         segment = Segment(name, data, session, before[-1] if before else None, at_ns)
         if pack.moment is not None:
             shares, needs = pack.moment.groups.values(), [segment]
-            first = min(share.base.first for share in shares if share.base)
+            segment.bases = {
+                group: each.base.first for group, each in pack.moment.groups.items() if each.base
+            }
+            first = min(segment.bases.values())
             while needs[-1].name.number > first and (previous := needs[-1].previous):
                 needs.append(previous)
             segment.needs = frozenset(needs)

@@ -27,10 +27,11 @@ from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.blocking_client import BlockingClient
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Backup
-from comity.units import MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 CLUSTER_ID = "simulated"
 SPOOL = Path("spool")
+SNAPSHOT_MARGIN_S = 2
 RESTART_NS = 200 * MILLISECOND_NS
 
 
@@ -83,8 +84,10 @@ class BackupSite:
         if left := files.difference(process.service.spool.queued):
             raise ViolationFound("retention", f"{min(left)} has stayed in the spool")
         points = [each for each in self.bucket.ledger.segments if each.is_whole]
-        if self.options.snapshot_s and points[0] in points[-1].needs:
-            self.conduct.require_fault("has never replaced its first snapshots")
+        first, last, interval_s = points[0], points[-1], self.options.snapshot_s
+        is_due = interval_s and last.at_ns - first.at_ns > (interval_s + SNAPSHOT_MARGIN_S) * SECOND_NS
+        if is_due and all(last.bases.get(group, base) == base for group, base in first.bases.items()):
+            self.conduct.require_fault("has replaced none of its first snapshots")
 
 
 class _WatchedArchive(Archive):
@@ -198,7 +201,9 @@ class BackupProcess:
             earlier = site.bucket.ledger.segments
             if earlier and name.number == 1:
                 site.conduct.explain("has begun a new run")
-            if name.kind == PARTIAL:
+            # The first copy, and the snapshot of a group without a base, may take any time.
+            shares = pack.moment.groups.values() if pack.moment and name.kind == PARTIAL else ()
+            if shares and all(each.base for each in shares) and any(each.is_whole for each in earlier):
                 site.conduct.require_fault("has stored a partial recovery point")
             if any(isinstance(piece, Entries) and not piece.entries for piece in pack.pieces):
                 site.conduct.require_fault("has started a log over")
