@@ -107,8 +107,7 @@ class Status(msgspec.Struct, frozen=True):
     """Tells clusters of the same name apart. Since 0.2.0."""
     version: str = ""
     incarnation: int = 0
-    """The node's start count."""
-    """How often the node has started."""
+    """The start count: how often the node has started."""
     uptime_s: int | None = None
     """Since 0.1.0."""
     format: int | None = None

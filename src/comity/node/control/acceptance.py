@@ -18,7 +18,9 @@ of different ages, the newest node would refuse all others for ever. So the node
 
 Invariant: unless there are two histories, a copy is accepted only if some node has seen recent refusals of so
 many nodes that a group cannot work without them. An absent node is not known to be a copy, so absence never
-contributes. Conversely, if all nodes stay connected, the copies that stay refused leave a majority.
+contributes. Nor does a copy that nobody refuses: two copies of different ages without their third node look
+like one copy and a current node, and do not serve. Conversely, if all members run and stay connected, the
+copies that stay refused leave a majority.
 
 Nothing here reads a socket or the clock, so a test can enumerate the orders of events. `OldCopies` observes,
 calls `step`, and performs the actions. See docs/decisions/055-old-copies.md for the rest of the guard.

@@ -4,6 +4,10 @@ A member that has lost its votes and acknowledged writes must not count again, b
 committed decisions. Three things show such a loss: another name of the directory, less progress than the
 member had announced, or, where progress is not recorded, a lower start count than in its last handshake.
 
+Progress is the number of a WAL frame (`node.storage.progress`). It is announced at intervals, so a copy from
+the last `NodeLimits.progress_interval_ns` may pass. `control.acceptance` can lift the refusal of a copy, but
+never that of another directory.
+
 `Peers.on_handshake` acts on the verdict. See docs/decisions/055-old-copies.md for the rest of the guard.
 """
 
