@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
 import hiredis
 
 from comity.blocks.programs.output import Output
-from comity.blocks.programs.traffic import NO_REPLY, Exchange
+from comity.blocks.programs.traffic import NO_REPLY, Exchange, Tap
 from comity.node.clients.command_info import without_once
 from comity.node.clients.monitor import redacted_command
 from comity.security.redaction import redact_url
@@ -43,25 +45,53 @@ def log_lines(output: Output) -> list[str]:
 
 def command_lines(exchanges: Sequence[Exchange]) -> list[str]:
     """Return a line for each command, with its server and its reply."""
-    shown = exchanges[-MAX_EXCHANGES:]
+    shown = _fair_share(exchanges)
+    numbers = _connection_numbers(shown)
     rows = []
     for place, each in enumerate(shown, start=1):
         is_overlapped = place < len(shown) and shown[place].time_ns < each.reply_ns
         is_slow = each.reply_ns - each.time_ns > SLOW_REPLY_S * SECOND_NS
         when = f"  (at {each.reply_ns / SECOND_NS:.3f} s)" if is_overlapped or is_slow else ""
-        rows.append((each.time_ns / SECOND_NS, each.process, _describe(each) + when))
+        server = f"{each.server} #{numbers[each]}" if each in numbers else each.server
+        rows.append((each.time_ns / SECOND_NS, each.process, _describe(each, server) + when))
     return timeline(rows)
 
 
-def _describe(exchange: Exchange) -> str:
+def _fair_share(exchanges: Sequence[Exchange]) -> list[Exchange]:
+    """Return those that fit. The busiest processes lose their oldest, but unanswered ones stay longest."""
+    places: dict[str, itertools.count[int]] = defaultdict(itertools.count)
+    age = {each: 0 if each.is_unanswered else next(places[each.process]) for each in reversed(exchanges)}
+    kept = set(sorted(age, key=age.__getitem__)[:MAX_EXCHANGES])
+    return [each for each in exchanges if each in kept]
+
+
+def _connection_numbers(exchanges: Sequence[Exchange]) -> dict[Exchange, int]:
+    """Number the connections of each process to a server, if it has used several at once."""
+    routes: dict[tuple[str, str], dict[Exchange, Tap]] = defaultdict(dict)
+    for each in exchanges:
+        if each.connection is not None:
+            routes[each.process, each.server][each] = each.connection
+    numbers: dict[Exchange, int] = {}
+    for route in routes.values():
+        connections = list(dict.fromkeys(route.values()))
+        if any(
+            connections.index(route[one]) < connections.index(route[other])
+            and other.time_ns < max(one.time_ns, one.reply_ns)
+            for one, other in itertools.permutations(route, 2)
+        ):
+            numbers |= {each: connections.index(connection) + 1 for each, connection in route.items()}
+    return numbers
+
+
+def _describe(exchange: Exchange, server: str) -> str:
     request, reply = exchange.request, exchange.reply
     if request is None:
-        return f"from {exchange.server}: {_shorten(_value(reply))}"
+        return f"from {server}: {_shorten(_value(reply))}"
     if isinstance(request, str):
         asked, answer = _printable(_without_secrets(request)), str(reply)
     else:
         asked, answer = _command_and_reply(without_once(request), reply)
-    text = f"to {exchange.server}: {_shorten(asked)}"
+    text = f"to {server}: {_shorten(asked)}"
     if reply is NO_REPLY:
         return f"{text} -> no reply" if exchange.expects_reply else text
     return f"{text} -> {_shorten(_printable(answer))}"

@@ -15,8 +15,8 @@ import hiredis
 
 from comity.simulator.runtime.event_loop import EventLoop
 
-KEPT = 5
-"""How many of its last commands a process keeps."""
+KEPT = 20
+"""How many of its last commands a process keeps: enough for both sides of a race between transactions."""
 KEPT_UNANSWERED = 3
 """How many earlier ones it keeps that got no reply, because those are often the cause."""
 NO_REPLY = object()
@@ -44,6 +44,12 @@ class Exchange:
     reply: Any = NO_REPLY
     reply_ns: int = 0
     expects_reply: bool = True
+    connection: Tap | None = None
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether it still waits for its reply."""
+        return self.expects_reply and self.reply is NO_REPLY
 
 
 class Traffic:
@@ -72,19 +78,15 @@ class Traffic:
             return
         last = self._last[exchange.process]
         last.append(exchange)
-        if len(last) > KEPT and _is_unanswered(oldest := last.popleft()):
+        if len(last) > KEPT and (oldest := last.popleft()).is_unanswered:
             earlier = self._unanswered[exchange.process]
-            earlier[:] = [*filter(_is_unanswered, earlier), oldest][-KEPT_UNANSWERED:]
+            earlier[:] = [each for each in (*earlier, oldest) if each.is_unanswered][-KEPT_UNANSWERED:]
 
     def exchanges(self) -> list[Exchange]:
         """Return all that are kept, in the order in which they began."""
-        earlier = filter(_is_unanswered, itertools.chain(*self._unanswered.values()))
+        earlier = [each for each in itertools.chain(*self._unanswered.values()) if each.is_unanswered]
         chores = [each for each in self._chores.values() if not isinstance(each.reply, dict | list)]
         return sorted(itertools.chain(earlier, chores, *self._last.values()), key=lambda each: each.number)
-
-
-def _is_unanswered(exchange: Exchange) -> bool:
-    return exchange.expects_reply and exchange.reply is NO_REPLY
 
 
 class Tap:
@@ -139,7 +141,7 @@ class Tap:
         subcommand = words[1].upper() if name == b"CLIENT" and len(words) > 1 else b""
         exchange = self._traffic.begin(self._process, self._server, words)
         self._is_paired &= name not in _STREAMING and subcommand != b"REPLY"
-        exchange.expects_reply = self._is_paired
+        exchange.expects_reply, exchange.connection = self._is_paired, self
         if self._is_paired:
             self._waiting.append(exchange)
         if subcommand not in _GREETINGS:

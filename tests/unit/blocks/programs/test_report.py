@@ -68,6 +68,19 @@ def test_shrinking_keeps_the_needed_faults_and_their_labels_repeat_that_run():
     assert (again.splitlines()[:4], runs) == (small.splitlines()[:4], [1])
 
 
+def test_faults_strike_only_the_process_that_is_given_by_name():
+    async def program(cluster):
+        for name in ("bank", "spared"):
+            cluster.start(asyncio.sleep, 100, name=name)
+        await cluster.inject_faults(8, kinds=["kill"], processes=["bank"])
+        await cluster.inject_faults(1, processes=["bnak"])
+
+    error, note = report_of(program, shrink_s=0)
+    assert "or their names, not ['bnak']" in str(error)
+    assert "kill bank" in note
+    assert "spared" not in note
+
+
 def test_shrinking_singles_out_one_lost_reply_and_shows_its_command():
     async def count(url):
         async with redis.asyncio.from_url(url) as store:
@@ -90,7 +103,7 @@ def test_shrinking_singles_out_one_lost_reply_and_shows_its_command():
     assert timed(note)[0].startswith("lose a reply from node1 to counter")
     assert timed(note)[2:] == [
         "counter to node1: INCRBY n 1 -> no reply",
-        *(f"counter to node1: INCRBY n 1 -> {n}" for n in range(97, 102)),
+        *(f"counter to node1: INCRBY n 1 -> {n}" for n in range(82, 102)),
         "main to node1: GET n -> 101",
     ]
 
@@ -217,8 +230,56 @@ def test_commands_of_a_pipeline_and_of_concurrent_tasks_get_their_own_replies():
         "one to node1: GET b -> (nil)",
         "one to node1: INCRBY a 1 -> (error) ERR value is not an integer or out of range",
     ]
-    assert len(lines) == 8
-    assert all(re.fullmatch(r"two to node1: INCRBY k(\d+) \1 -> \1", line) for line in lines[3:])
+    assert len(lines) == 23
+    assert all(re.fullmatch(r"two to node1 #\d+: INCRBY k(\d+) \1 -> \1", line) for line in lines[3:])
+
+
+def test_race_within_one_process_shows_both_sides_with_their_connections():
+    async def withdraw(store):
+        async with store.client() as connection:
+            await connection.get("ann")
+            await asyncio.sleep(1)
+            for command in ("MULTI", "DECR ann", "INCR bob", "EXEC"):
+                await connection.execute_command(*command.split())
+
+    async def program(cluster):
+        store = redis.asyncio.from_url(cluster.url())
+        await asyncio.gather(withdraw(store), withdraw(store))
+        raise KeyError
+
+    lines = timed(report_of(program)[1])
+    for start in ("main to node1 #1: ", "main to node1 #2: "):
+        names = [line.removeprefix(start).split()[0] for line in lines if line.startswith(start)]
+        assert names == ["GET", "MULTI", "DECR", "INCR", "EXEC"]
+
+
+def test_connections_are_numbered_if_only_a_reply_overlaps():
+    async def program(cluster):
+        store = redis.asyncio.from_url(cluster.url())
+        await asyncio.gather(store.blpop("a", 1), store.blpop("a", 1))
+        raise KeyError
+
+    assert timed(report_of(program)[1]) == [f"main to node1 #{n}: BLPOP a 1 -> (nil)" for n in (1, 2)]
+
+
+def test_busy_processes_displace_neither_a_quiet_one_nor_an_unanswered_command():
+    async def busy(url):
+        store = redis.asyncio.from_url(url)
+        waiting = asyncio.create_task(redis.asyncio.from_url(url).blpop("never"))
+        await asyncio.sleep(0.1)
+        for _ in range(20):
+            await store.ping()
+        waiting.cancel()
+
+    async def program(cluster):
+        cluster.execute(1, "GET", "early")
+        await asyncio.gather(*(cluster.start(busy, cluster.url()) for _ in range(4)))
+        raise KeyError
+
+    lines = timed(report_of(program)[1])
+    assert len(lines) == 60
+    assert lines[0] == "main to node1: GET early -> (nil)"
+    assert sum(line.endswith("BLPOP never 0 -> no reply") for line in lines) == 4
 
 
 @pytest.mark.parametrize("connect", [redis.from_url, Client.from_url])
