@@ -15,6 +15,7 @@ from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, random_fault
 from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
+from comity.simulator.faults.steps.choice import FAILED_STEPS
 from comity.simulator.faults.storage_swarm import settings_for_faults
 from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
 from comity.simulator.generate import MEMBERSHIP
@@ -51,6 +52,7 @@ FAMILIES = {
     "clock": ("jump", "drift", *CLOCK_KINDS),
     "membership": ("transfer", "remove", "replace", "scatter-leaders", "gather-leaders", "any-change"),
     "reshape": ("reshape", "found", "alter"),
+    FAILED_STEPS: (FAILED_STEPS,),
     "upgrade": UPGRADE_FAULTS,
     "backup": BACKUP_FAULTS,
 }
@@ -71,6 +73,7 @@ SELECTABLE_FAULT_KINDS = (
     "reshape",
     EMPTY_DISK,
     HUNG_DISK,
+    FAILED_STEPS,
     *DAMAGE_KINDS,
     *CLOCK_KINDS,
     *BACKUP_FAULTS,
@@ -105,7 +108,7 @@ def applicable_fault_kinds(trial: Trial, nodes: int) -> list[str]:
         *BACKUP_FAULTS,
         *((EMPTY_DISK,) if nodes < 3 else ()),
         *(() if trial.kin else ("reshape",)),
-        *(("rot", "misdirect", "upgrade", "wrong-clock") if trial.chartered else ()),
+        *(("rot", "misdirect", "upgrade", "wrong-clock", FAILED_STEPS) if trial.chartered else ()),
         *((*FAMILIES["partition"], *FAMILIES["network"]) if nodes == 1 else ()),
     }
     return [kind for kind in SELECTABLE_FAULT_KINDS if kind not in never]
@@ -170,7 +173,8 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
         or (upgrades and fault.kind in UPGRADE_FAULTS)
         or ((fault.on or fault.kind in BACKUP_FAULTS) and fault.kind in allowed)
     ]
-    timed = [kind for kind in kinds if kind in (*KINDS, "reshape", HUNG_DISK, *DAMAGE_KINDS, *CLOCK_KINDS)]
+    timed_kinds = (*KINDS, "reshape", HUNG_DISK, FAILED_STEPS, *DAMAGE_KINDS, *CLOCK_KINDS)
+    timed = [kind for kind in kinds if kind in timed_kinds]
     at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))
     while timed and at_ms < case.duration_ms:
         faults.append(random_fault(stream, stream.pick(timed), case.nodes, at_ms))

@@ -16,6 +16,7 @@ from comity.keyspaces.creation import KeyspaceSpec, desired_state_of
 from comity.keyspaces.options import is_log_replicated, majority_settles
 from comity.simulator.errors import Violation, ViolationFound, Witness
 from comity.simulator.faults.injector import Nemesis
+from comity.simulator.faults.steps.choice import FAILED_STEPS
 from comity.simulator.faults.wrong_clocks import check_expiry
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.environment import Protocols
@@ -198,7 +199,7 @@ class Simulation:
         violation: Violation | None = None
         unknown = 0
         try:
-            with step_limit(self.world, self.case):
+            with self.nemesis.steps.installed(), step_limit(self.world, self.case):
                 self._start()
                 if self.recovers:
                     self._recover()
@@ -540,6 +541,9 @@ class Simulation:
             for outcome, count in client.outcomes.items():
                 outcomes[outcome] = outcomes.get(outcome, 0) + count
         timing = self.cluster.network.timing
+        steps = {
+            f"{FAILED_STEPS} of {path}": count for path, count in self.nemesis.steps.choice.counts.items()
+        }
         return Result(
             seed=self.case.seed,
             violation=violation,
@@ -548,7 +552,9 @@ class Simulation:
             events=self.world.event_count,
             operations=outcomes,
             faults=dict(
-                sorted((self.nemesis.injected_counts | (timing.match_counts if timing else {})).items())
+                sorted(
+                    (self.nemesis.injected_counts | steps | (timing.match_counts if timing else {})).items()
+                )
             ),
             elections=self.cluster.oracle.election_count,
             entries=self.cluster.oracle.applied_entry_count,

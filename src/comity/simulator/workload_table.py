@@ -18,6 +18,7 @@ from comity.simulator.combined.plan import combined_case, fewer_actions
 from comity.simulator.combined.simulation import CombinedSimulation
 from comity.simulator.crowds.plan import crowd_case
 from comity.simulator.crowds.simulation import CrowdSimulation
+from comity.simulator.faults.steps.plan import with_failed_steps
 from comity.simulator.load.plan import load_case
 from comity.simulator.load.reductions import less_traffic
 from comity.simulator.load.simulation import LoadSimulation
@@ -97,7 +98,11 @@ class Workload:
 
 def _varied_rounds(seed: int, asked: Parameters) -> Case:
     case = generated_case(seed, asked.protocol, asked.duration_ms, asked.mixed, asked.feeds, asked.searches)
-    return with_long_requests(with_slow_hardware(with_deployment(case)))
+    return with_failed_steps(with_long_requests(with_slow_hardware(with_deployment(case))))
+
+
+def _varied_backend(seed: int, asked: Parameters) -> Case:
+    return with_failed_steps(with_long_requests(backend_case(seed, asked.duration_ms, asked.mixed)))
 
 
 def _round_reductions(*of_steps: Reduction) -> tuple[ShrinkStep, ...]:
@@ -116,7 +121,7 @@ _TABLE = (
         name="backend",
         option="generated",
         protocols=(ENGINE,),
-        case=lambda seed, asked: with_long_requests(backend_case(seed, asked.duration_ms, asked.mixed)),
+        case=_varied_backend,
         mutant_case=lambda seed, mutant: backend_case(seed, mutant.duration_ms, None),
         owns=lambda case: case.rounds and case.settings.backend,
         simulation=RoundsSimulation,

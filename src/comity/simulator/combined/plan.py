@@ -15,6 +15,7 @@ from comity.simulator.faults.injector import plan_settings_and_faults, random_fa
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.on_events import plan_event_faults
+from comity.simulator.faults.steps.plan import with_failed_steps
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.faults.wrong_clocks import plan_clock_faults
 from comity.simulator.runtime.volume import COPY_DISK, ROLLBACK
@@ -223,6 +224,7 @@ def combined_case(seed: int, mixed: bool | None = False) -> Case:
         case = _with_step_failures(case, combined)
     if (seed + 1) % CALM_EVERY_SEEDS == 0 and not settings.earlier:
         return replace(case, faults=(), settings=replace(settings, loss=0.0))
+    case = with_failed_steps(case)
     if not features.is_plain:
         return case
     return (

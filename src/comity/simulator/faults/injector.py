@@ -33,6 +33,7 @@ from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount, wipe_gateway
 from comity.simulator.faults.on_events import Triggers
 from comity.simulator.faults.rolled_back_disk import copy_disk, roll_back
+from comity.simulator.faults.steps.seams import FailedSteps
 from comity.simulator.faults.write_bursts import start_write_burst
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.runtime.cluster import Cluster
@@ -176,6 +177,7 @@ class Nemesis:
         """(time_ns, fault with its final nodes) of each fault that an event has set off."""
         self.on_strike: Callable[[Fault], None] = lambda _: None
         """Called with each fault just before it strikes."""
+        self.steps = FailedSteps(cluster)
         self._clock_is_wrong = False
         """True during a "wrong-clock" fault; only one may be active at a time."""
 
@@ -231,6 +233,10 @@ class Nemesis:
             process.crash_in_turn = False
             process.resume()
             process.boot()
+
+    def _failed_steps(self, fault: Fault) -> Callable[[], None]:
+        """Let some inner steps of the nodes fail; see `steps`."""
+        return self.steps.choice.begin(fault)
 
     def _backend_restart(self, fault: Fault) -> Callable[[], None]:
         """Restart the external backend during one of the next calls."""

@@ -57,6 +57,8 @@ BASIC_BACKEND = "basic backend"
 """Its driver has no transactions."""
 BACKEND_FAULTS = "backend faults"
 """It restarts, or calls to it fail."""
+UNKNOWN_STEPS = "unknown steps"
+"""A fault has ended an inner step of a node with an unknown outcome, without waiting for its deadline."""
 BUSY_THRESHOLD_NS = 5_000_000_000
 FASTEST_CLOCK = 1.02
 """The rate of a node's clock under the worst "drift" fault."""
@@ -133,7 +135,7 @@ def may_give_up_early(causes: frozenset[str]) -> bool:
     """Return whether INDETERMINATE may precede the deadline. A node cannot always learn the outcome of a
     write to a backend.
     """
-    return UPGRADE in causes or BACKEND_FAULTS in causes or causes >= {BACKEND, FAULTS}
+    return not causes.isdisjoint({UPGRADE, BACKEND_FAULTS, UNKNOWN_STEPS}) or causes >= {BACKEND, FAULTS}
 
 
 class Patience(NamedTuple):

@@ -15,6 +15,7 @@ from comity.simulator.faults.damaged_state import CHECKSUM_DAMAGE_KINDS
 from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
+from comity.simulator.faults.steps.choice import FAILED_STEPS
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.rounds import probes
@@ -43,7 +44,9 @@ LONG_REQUEST_SHARE = 0.5
 FEED_SHARE, SEARCH_SHARE = 0.25, 0.1
 """The shares of the default seeds that have change feeds, and search indexes."""
 _LASTING_FAULTS = {"rot", "remove", "replace"}
-FAULT_KINDS = frozenset({*KINDS, *UPGRADE_FAULTS, HUNG_DISK, *CHECKSUM_DAMAGE_KINDS}) - _LASTING_FAULTS
+FAULT_KINDS = (
+    frozenset({*KINDS, *UPGRADE_FAULTS, HUNG_DISK, FAILED_STEPS, *CHECKSUM_DAMAGE_KINDS}) - _LASTING_FAULTS
+)
 """The faults after which every node is a healthy replica again, so that a round can end."""
 _NEWEST_COMMANDS = frozenset(
     name for name, entry in DATA_COMMANDS.items() if entry.min_format > PREVIOUS_FORMATS.newest

@@ -140,7 +140,7 @@ class RoundsSimulation(Simulation):
         retry_ns = RETRY_NS if catalogue.indexes and _may_flush(plan) else 0
         self._finish(clients, FAULTY_REST_NS + retry_ns if faults else POLL_NS)
         times_ms += observer.times_ms()
-        causes |= self._layout_causes() | self._causes_in(plan)
+        causes |= self._layout_causes() | self._causes_in(plan) | self._step_causes(start_ns)
         if faults or self._is_lossy or self.cluster.oracle.election_count != elections:
             causes.add(allowed.FAULTS)
         has_survivor = any(process.generation == 1 for process in self.cluster.processes.values())
@@ -178,6 +178,14 @@ class RoundsSimulation(Simulation):
                 self._outcomes[
                     "fail" if allowed.is_refusal(exchange.reply or b"", history.causes) else "ok"
                 ] += 1
+
+    def _step_causes(self, start_ns: int) -> set[str]:
+        steps = self.nemesis.steps
+        last_ns = {
+            allowed.UNKNOWN_STEPS: steps.last_unknown_ns,
+            allowed.BACKEND_FAULTS: steps.last_failed_call_ns,
+        }
+        return {cause for cause, at_ns in last_ns.items() if at_ns >= start_ns}
 
     def _outlast(self, faults: list[Fault]) -> None:
         """Run until the faults have ended, start the nodes that they have left down, and await repairs."""

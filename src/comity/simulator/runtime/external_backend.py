@@ -252,12 +252,12 @@ class BackendLink:
         self._restarts += 1
         self._down_until_ns = max(self._down_until_ns, self.world.now_ns + duration_ns)
 
-    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
+    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool, mode: str = "") -> None:
         """Send a call to the backend, and pass its callback and result to `deliver`. Inject faults if
-        `faulty`.
+        `faulty`, or else the one of `FAULT_MODES` that `mode` names.
         """
         stream, world, restarts = self.stream, self.world, self._restarts
-        mode = stream.pick(self.fault_modes) if faulty and stream.chance(self.fault_probability) else ""
+        mode = stream.pick(self.fault_modes) if faulty and stream.chance(self.fault_probability) else mode
         request_ns, response_ns = (stream.between(100_000, 3 * MILLISECOND_NS) for _ in range(2))
         long_ns = stream.pick((20, 100, 400, 1500)) * MILLISECOND_NS
         if mode == "down":

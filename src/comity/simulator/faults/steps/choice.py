@@ -1,0 +1,64 @@
+"""Decides which steps fail."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from comity.replica import SeededRng
+from comity.simulator.faults.steps.paths import covers
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.settings import Fault
+
+Failure = TypeVar("Failure")
+
+FAILED_STEPS = "failed-steps"
+FAILURES_IN_A_ROW = (1, 1, 1, 2, 3, 5)
+
+
+class StepChoice:
+    """During a fault, the nth step of a path starts a run of failures with probability 1 / (n + 1).
+
+    So the failures grow with the logarithm of the steps: a rare path gets nearly as many as a common one, and
+    every retry succeeds in the end. Each path has its own random stream.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.active: list[Fault] = []
+        self.counts: Counter[str] = Counter()
+        """The steps that have failed, by path."""
+        self._streams: dict[str, SeededRng] = {}
+        self._steps: Counter[str] = Counter()
+        self._failures_left: Counter[str] = Counter()
+
+    def begin(self, fault: Fault) -> Callable[[], None]:
+        """Let the steps that a fault selects fail, until the returned function is called or all is healed."""
+        self.active.append(fault)
+        self._steps.clear()
+        self._failures_left.clear()
+        return partial(self.active.remove, fault)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether any step may fail now."""
+        return bool(self.active) and not self._cluster.healed
+
+    def failure(self, node: int, path: str, possible: Sequence[Failure]) -> Failure | None:
+        """Return one of the `possible` failures if this step is to fail."""
+        if not any(covers(fault.step, path) for fault in self.active):
+            return None
+        if path not in self._streams:
+            self._streams[path] = SeededRng(self._cluster.case.seed, f"failed steps {path}")
+        stream = self._streams[path]
+        if not self._failures_left[path]:
+            self._steps[path] += 1
+            if not stream.chance(1 / (self._steps[path] + 1)):
+                return None
+            self._failures_left[path] = stream.pick(FAILURES_IN_A_ROW)
+        self._failures_left[path] -= 1
+        self.counts[path] += 1
+        self._cluster.record_event(node, f"{path} fails")
+        return stream.pick(possible)

@@ -1,0 +1,48 @@
+"""Adds failed steps to some seeds of a workload, and leaves the others as they are."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from comity.replica import SeededRng
+from comity.simulator.faults.steps.choice import FAILED_STEPS
+from comity.simulator.faults.steps.paths import ANY_STEP
+from comity.simulator.settings import Case, Fault
+
+EVERY_SEEDS = 5
+ROUND_FAULT_MS = 400
+"""How long the fault outlasts a round's other faults, and so meets the recovery from them."""
+_LONG_FAMILIES = ("migration", "transaction", "catalogue", "backend")
+"""Their steps follow one another, and the later ones need that nothing else delays the first."""
+
+
+def with_failed_steps(case: Case) -> Case:
+    """Return the case of a seed with the fault, if it is one of those that have it."""
+    return always_with_failed_steps(case) if (case.seed + 1) % EVERY_SEEDS == 0 else case
+
+
+def always_with_failed_steps(case: Case) -> Case:
+    """Add the fault to about half of a case's rounds, or else to most of its duration."""
+    stream = SeededRng(case.seed, "failed steps")
+    families = [each for each in _LONG_FAMILIES if each != "backend" or case.settings.backend]
+    added = [
+        Fault(at_ms=at_ms, kind=FAILED_STEPS, duration_ms=duration_ms, step=step)
+        for at_ms, duration_ms in (_in_rounds(case, stream) if case.rounds else _thirds(case))
+        for step in stream.pick(([ANY_STEP], [ANY_STEP], families))
+    ]
+    return replace(case, faults=(*case.faults, *added))
+
+
+def _thirds(case: Case) -> list[tuple[int, int]]:
+    third_ms = case.duration_ms // 3
+    return [(at * third_ms, third_ms * 9 // 10) for at in range(3)]
+
+
+def _in_rounds(case: Case, stream: SeededRng) -> list[tuple[int, int]]:
+    ends_ms = [*(each.at_ms for each in case.rounds[1:]), case.duration_ms + 1]
+    windows = []
+    for each, end_ms in zip(case.rounds, ends_ms, strict=True):
+        others_ms = [fault.duration_ms for fault in case.faults if each.at_ms <= fault.at_ms < end_ms]
+        if stream.chance(0.5) or others_ms:
+            windows.append((each.at_ms, max(others_ms, default=0) + ROUND_FAULT_MS))
+    return windows
