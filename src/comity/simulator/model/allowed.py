@@ -57,8 +57,8 @@ BASIC_BACKEND = "basic backend"
 """Its driver has no transactions."""
 BACKEND_FAULTS = "backend faults"
 """It restarts, or calls to it fail."""
-UNKNOWN_STEPS = "unknown steps"
-"""A fault has ended an inner step of a node with an unknown outcome, without waiting for its deadline."""
+FAILED_REQUESTS = "failed requests"
+"""A fault has answered a node's own request to a group with an error, and before its deadline."""
 BUSY_THRESHOLD_NS = 5_000_000_000
 FASTEST_CLOCK = 1.02
 """The rate of a node's clock under the worst "drift" fault."""
@@ -91,6 +91,7 @@ REFUSALS = (
     Refusal(b"TRYAGAIN timed out waiting for keys", (FAULTS, MIGRATION)),
     Refusal(b"TRYAGAIN the keys are migrating", (FAULTS, MIGRATION)),
     Refusal(b"TRYAGAIN the keyspace has been reconfigured", (FAULTS, MIGRATION)),
+    Refusal(b"TRYAGAIN too many commands are waiting", (FAILED_REQUESTS,)),
     Refusal(b"so the swap was cancelled", (FAULTS,)),
     Refusal(b"an earlier WATCH failed", (FAULTS, MIGRATION)),
     Refusal(b"kept conflicting", (FAULTS, CONTENTION)),
@@ -135,7 +136,7 @@ def may_give_up_early(causes: frozenset[str]) -> bool:
     """Return whether INDETERMINATE may precede the deadline. A node cannot always learn the outcome of a
     write to a backend.
     """
-    return not causes.isdisjoint({UPGRADE, BACKEND_FAULTS, UNKNOWN_STEPS}) or causes >= {BACKEND, FAULTS}
+    return not causes.isdisjoint({UPGRADE, BACKEND_FAULTS, FAILED_REQUESTS}) or causes >= {BACKEND, FAULTS}
 
 
 class Patience(NamedTuple):

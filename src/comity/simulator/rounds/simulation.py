@@ -182,7 +182,7 @@ class RoundsSimulation(Simulation):
     def _step_causes(self, start_ns: int) -> set[str]:
         steps = self.nemesis.steps
         last_ns = {
-            allowed.UNKNOWN_STEPS: steps.last_unknown_ns,
+            allowed.FAILED_REQUESTS: steps.last_failed_request_ns,
             allowed.BACKEND_FAULTS: steps.last_failed_call_ns,
         }
         return {cause for cause, at_ns in last_ns.items() if at_ns >= start_ns}

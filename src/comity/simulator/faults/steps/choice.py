@@ -19,7 +19,7 @@ FAILURES_IN_A_ROW = (1, 1, 1, 2, 3, 5)
 
 
 class StepChoice:
-    """During a fault, the nth step of a path starts a run of failures with probability 1 / (n + 1).
+    """During a fault, the nth step of a path starts a run of failures with probability 3 / 4n.
 
     So the failures grow with the logarithm of the steps: a rare path gets nearly as many as a common one, and
     every retry succeeds in the end. Each path has its own random stream.
@@ -55,7 +55,7 @@ class StepChoice:
         stream = self._streams[path]
         if not self._failures_left[path]:
             self._steps[path] += 1
-            if not stream.chance(1 / (self._steps[path] + 1)):
+            if not stream.chance(0.75 / self._steps[path]):
                 return None
             self._failures_left[path] = stream.pick(FAILURES_IN_A_ROW)
         self._failures_left[path] -= 1

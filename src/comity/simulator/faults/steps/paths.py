@@ -14,8 +14,6 @@ from comity.protocols.raft.messages import InstallSnapshot, ReadIndex, ReadIndex
 BY_COMMAND = {
     b"COMITY.PATCH": "migration-patch",
     b"COMITY.SEAL": "migration-freeze",
-    b"COMITY.GONE": "migration-clean-up",
-    b"COMITY.SESSIONS": "migration-sessions",
     b"COMITY.REMEMBER": "migration-sessions",
     b"COMITY.PREPARE": "transaction-prepare",
     b"COMITY.COMMIT": "transaction-commit",
@@ -25,10 +23,16 @@ BY_COMMAND = {
     b"COMITY.SETTLE": "relay-ticket",
 }
 """The paths of a node's own requests to a group, by their first command."""
+BY_STAGE = {
+    "control.swap_coordinator": "swap-freeze",
+    "control.session_copy": "swap-sessions",
+    "control.migration.worker._clean_up": "migration-clean-up",
+}
+"""These callers take precedence. They send the same commands as others, but retry them in their own ways."""
 BY_SENDER = {
     "control.migration": "migration-batch",
     "control.controller": "catalogue-controller",
-    "control.swap_coordinator": "flush-swap",
+    "control.logged_settings": "catalogue-settings",
     "control.metadata_group._attempt_change": "catalogue-change",
     "dispatch.catalogue_lease": "catalogue-read",
     "dispatch.flushes": "flush-marker",
@@ -59,7 +63,7 @@ BY_RAFT_MESSAGE: dict[type, str] = {
 SWITCH, OTHER_REQUEST, OTHER_CALL = "migration-switch", "other-request", "backend-call"
 PROPOSAL, EXPIRY, MEMBERSHIP = "log-proposal", "log-expiry", "log-membership"
 
-_TABLES = (BY_COMMAND, BY_SENDER, BY_BACKEND_CALLER, BY_ENVELOPE, BY_RAFT_MESSAGE)
+_TABLES = (BY_COMMAND, BY_STAGE, BY_SENDER, BY_BACKEND_CALLER, BY_ENVELOPE, BY_RAFT_MESSAGE)
 _LISTED = {path for table in _TABLES for path in table.values()}
 PATHS = tuple(sorted({*_LISTED, SWITCH, OTHER_REQUEST, OTHER_CALL, PROPOSAL, EXPIRY, MEMBERSHIP}))
 FAMILIES = tuple(dict.fromkeys(path.partition("-")[0] for path in PATHS))
@@ -83,7 +87,7 @@ def callers() -> Iterator[str]:
 
 
 def _by_caller(table: Mapping[str, str], default: str) -> str:
-    """A step often starts in the callback of another's reply. That one's sender is not on the stack."""
+    """Return the path of the innermost caller that is listed."""
     found = (
         path for name in callers() for place, path in table.items() if f"{name}.".startswith(f"{place}.")
     )
@@ -92,7 +96,7 @@ def _by_caller(table: Mapping[str, str], default: str) -> str:
 
 def of_request(command: bytes, catalogue: Catalogue) -> str:
     """Return the path of the request that is being submitted to a group."""
-    path = BY_COMMAND.get(command) or _by_caller(BY_SENDER, OTHER_REQUEST)
+    path = _by_caller(BY_STAGE, "") or BY_COMMAND.get(command) or _by_caller(BY_SENDER, OTHER_REQUEST)
     is_frozen = any(each.stage == FROZEN for each in catalogue.migrations.values())
     return SWITCH if is_frozen and path == BY_SENDER["control.controller"] else path
 

@@ -10,8 +10,10 @@ from comity.simulator.faults.steps.paths import ANY_STEP
 from comity.simulator.settings import Case, Fault
 
 EVERY_SEEDS = 5
-ROUND_FAULT_MS = 400
-"""How long the fault outlasts a round's other faults, and so meets the recovery from them."""
+ROUND_MS, AFTERMATH_MS = 300, 1500
+"""How long the fault lasts in an ordinary round, and how long it outlasts the start of a migration or the end
+of another fault. It then meets the catching up and the repair that follow.
+"""
 _LONG_FAMILIES = ("migration", "transaction", "catalogue", "backend")
 """Their steps follow one another, and the later ones need that nothing else delays the first."""
 
@@ -43,6 +45,8 @@ def _in_rounds(case: Case, stream: SeededRng) -> list[tuple[int, int]]:
     windows = []
     for each, end_ms in zip(case.rounds, ends_ms, strict=True):
         others_ms = [fault.duration_ms for fault in case.faults if each.at_ms <= fault.at_ms < end_ms]
-        if stream.chance(0.5) or others_ms:
-            windows.append((each.at_ms, max(others_ms, default=0) + ROUND_FAULT_MS))
+        if others_ms or not all(session.is_checked for session in each.sessions):
+            windows.append((each.at_ms, max(others_ms, default=0) + AFTERMATH_MS))
+        elif stream.chance(0.5):
+            windows.append((each.at_ms, ROUND_MS))
     return windows

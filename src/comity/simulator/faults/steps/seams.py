@@ -50,8 +50,8 @@ class FailedSteps:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.choice = StepChoice(cluster)
-        self.last_unknown_ns = -1
-        """When a request to a group was last given an unknown outcome."""
+        self.last_failed_request_ns = -1
+        """When a request to a group was last made to fail."""
         self.last_failed_call_ns = -1
         """When a call to a backend was last made to fail."""
 
@@ -108,8 +108,7 @@ class FailedSteps:
             self._cluster.world.after(*soon, finish, [INDETERMINATE] * request.count)
             request.finish = lambda _: None
             submit(group, request)
-        if isinstance(failure, Failure):
-            self.last_unknown_ns = self._cluster.world.now_ns
+        self.last_failed_request_ns = self._cluster.world.now_ns
 
     def _failure_of(self, group: Group, request: ClientRequest) -> Failure | bytes | None:
         """Return how a request fails, or the error that rejects it."""
