@@ -32,6 +32,7 @@ from comity.simulator.backups.site import BackupSite
 from comity.simulator.combined.clients import FAR_EXPIRY_MS, address_of, type_of
 from comity.simulator.combined.history import Call, History, Key, State
 from comity.simulator.errors import ViolationFound
+from comity.simulator.faults.damaged_state import PLANTED_KEY
 from comity.simulator.faults.wrong_clocks import PROBE_KEY
 from comity.simulator.model.data import STRING, freeze
 from comity.store.engines.memory import MemoryEngine
@@ -46,7 +47,7 @@ def _contents(image: Image) -> Iterator[tuple[Key, bytes]]:
         database = databases.database_of(image.catalogue, keyspace)
         for _, key, cell in image.cells(keyspace):
             name, (content, kind, expires_ms) = key.decode(), freeze(cell)
-            if name == PROBE_KEY:
+            if name in (PROBE_KEY, PLANTED_KEY.decode()):  # A snapshot may read it before the next scrub.
                 continue
             if type_of(name) != "p" and expires_ms != (FAR_EXPIRY_MS if type_of(name) == "v" else 0):
                 raise ViolationFound("backup", f"{name} is restored with the expiry time {expires_ms}")
@@ -169,7 +170,10 @@ class RestoreChecks:
         call, is_certain = self._cause_of(event)
         undone = call if is_certain else None
         is_prompt = event.number % 2 or self._site.options.keep_s < HOUR_S
-        version = self._version_after(call.ended_ns if is_prompt else NEVER)
+        ended_ns = call.ended_ns
+        if ended_ns == NEVER and self._site.options.keep_s < HOUR_S:  # At the end, its points have expired.
+            ended_ns = call.sent_ns + SECOND_NS
+        version = self._version_after(ended_ns if is_prompt else NEVER)
         archive, what = self._open(version), f"the undo of event {event.number}, {event.command},"
         try:
             found = replay_before(archive, archive.list_packs(), event, MemoryEngine())

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from comity.replica import SeededRng
-from comity.simulator.faults.steps.paths import covers
+from comity.simulator.faults.steps.paths import SEEN_BY_CLIENTS, covers
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault
 
@@ -16,6 +16,8 @@ Failure = TypeVar("Failure")
 
 FAILED_STEPS = "failed-steps"
 FAILURES_IN_A_ROW = (1, 1, 1, 2, 3, 5)
+MAX_DOUBTS_PER_ROUND = 2
+"""The model of a round has to try all orders of the requests with an unknown outcome."""
 
 
 class StepChoice:
@@ -33,12 +35,14 @@ class StepChoice:
         self._streams: dict[str, SeededRng] = {}
         self._steps: Counter[str] = Counter()
         self._failures_left: Counter[str] = Counter()
+        self._doubts = 0
 
     def begin(self, fault: Fault) -> Callable[[], None]:
         """Let the steps that a fault selects fail, until the returned function is called or all is healed."""
         self.active.append(fault)
         self._steps.clear()
         self._failures_left.clear()
+        self._doubts = 0
         return partial(self.active.remove, fault)
 
     @property
@@ -46,9 +50,13 @@ class StepChoice:
         """Whether any step may fail now."""
         return bool(self.active) and not self._cluster.healed
 
-    def failure(self, node: int, path: str, possible: Sequence[Failure]) -> Failure | None:
-        """Return one of the `possible` failures if this step is to fail."""
-        if not any(covers(fault.step, path) for fault in self.active):
+    def failure(
+        self, node: int, path: str, rejections: Sequence[Failure], doubts: Sequence[Failure] = ()
+    ) -> Failure | None:
+        """Return one of the possible failures if this step is to fail. `doubts` leave its outcome unknown."""
+        is_limited = path in SEEN_BY_CLIENTS and bool(self._cluster.case.rounds)
+        possible = [*rejections, *(() if is_limited and self._doubts >= MAX_DOUBTS_PER_ROUND else doubts)]
+        if not possible or not any(covers(fault.step, path) for fault in self.active):
             return None
         if path not in self._streams:
             self._streams[path] = SeededRng(self._cluster.case.seed, f"failed steps {path}")
@@ -61,4 +69,6 @@ class StepChoice:
         self._failures_left[path] -= 1
         self.counts[path] += 1
         self._cluster.record_event(node, f"{path} fails")
-        return stream.pick(possible)
+        failure = stream.pick(possible)
+        self._doubts += is_limited and failure in doubts
+        return failure

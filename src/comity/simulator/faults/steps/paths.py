@@ -63,6 +63,9 @@ BY_RAFT_MESSAGE: dict[type, str] = {
 SWITCH, OTHER_REQUEST, OTHER_CALL = "migration-switch", "other-request", "backend-call"
 PROPOSAL, EXPIRY, MEMBERSHIP = "log-proposal", "log-expiry", "log-membership"
 
+SEEN_BY_CLIENTS = ("transaction-commit", "transaction-effects", "relay-request", "relay-reply", OTHER_CALL)
+"""The paths on which an unknown outcome may reach the client."""
+
 _TABLES = (BY_COMMAND, BY_STAGE, BY_SENDER, BY_BACKEND_CALLER, BY_ENVELOPE, BY_RAFT_MESSAGE)
 _LISTED = {path for table in _TABLES for path in table.values()}
 PATHS = tuple(sorted({*_LISTED, SWITCH, OTHER_REQUEST, OTHER_CALL, PROPOSAL, EXPIRY, MEMBERSHIP}))

@@ -5,14 +5,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
+from comity.simulator.commands.shrinking import show
 from comity.simulator.faults.steps.choice import FAILED_STEPS
 from comity.simulator.faults.steps.paths import ANY_STEP
-from comity.simulator.settings import Case, Fault
+from comity.simulator.settings import Case, Fault, Round
 
 EVERY_SEEDS = 5
 ROUND_MS, AFTERMATH_MS = 300, 1500
-"""How long the fault lasts in an ordinary round, and how long it outlasts the start of a migration or the end
-of another fault. It then meets the catching up and the repair that follow.
+"""How long the fault lasts in an ordinary round, and how long it outlasts the start of a rare command or the
+end of another fault. It then meets the catching up and the repair that follow.
 """
 _LONG_FAMILIES = ("migration", "transaction", "catalogue", "backend")
 """Their steps follow one another, and the later ones need that nothing else delays the first."""
@@ -40,12 +41,17 @@ def _thirds(case: Case) -> list[tuple[int, int]]:
     return [(at * third_ms, third_ms * 9 // 10) for at in range(3)]
 
 
+def _has_rare_command(plan: Round) -> bool:
+    lines = [show(step).upper() for session in plan.sessions for step in session.steps]
+    return any(name in line for line in lines for name in ("KEYSPACE ALTER", "SWAPDB", "FLUSHDB", "FLUSHALL"))
+
+
 def _in_rounds(case: Case, stream: SeededRng) -> list[tuple[int, int]]:
     ends_ms = [*(each.at_ms for each in case.rounds[1:]), case.duration_ms + 1]
     windows = []
     for each, end_ms in zip(case.rounds, ends_ms, strict=True):
         others_ms = [fault.duration_ms for fault in case.faults if each.at_ms <= fault.at_ms < end_ms]
-        if others_ms or not all(session.is_checked for session in each.sessions):
+        if others_ms or _has_rare_command(each):
             windows.append((each.at_ms, max(others_ms, default=0) + AFTERMATH_MS))
         elif stream.chance(0.5):
             windows.append((each.at_ms, ROUND_MS))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
@@ -16,6 +16,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED
+from comity.node.runtime.messages.core import Relay, Relayed
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.raft import RaftCore
 from comity.replica import REASON_BUSY, Refused
@@ -29,8 +30,8 @@ from comity.units import MICROSECOND_NS
 Group = LogReplica | KeyedReplica | GroupProxy
 Method = Callable[..., None]
 
-_BACKEND_FAILURES = ("refused", "lost", "unanswered", "late")
-"""See `external_backend.FAULT_MODES`."""
+MAX_DOUBTED_RELAY = 3
+"""The most commands of a lost relay to a backend's replica, whose outcomes no ticket can reveal."""
 
 
 class Failure(Enum):
@@ -121,10 +122,9 @@ class FailedSteps:
             possible += MOVED, OVERLOADED
         elif isinstance(group, LogReplica) and request.mode != READ:
             possible += HELD, HELD
-        if request.mode != READ and not request.awaits_outcome(group.context):
-            possible += Failure
+        may_doubt = request.mode != READ and not request.awaits_outcome(group.context)
         path = paths.of_request(request.commands[0][0], host.metadata_group.catalogue)
-        return self.choice.failure(group.context.node, path, possible)
+        return self.choice.failure(group.context.node, path, possible, list(Failure) if may_doubt else ())
 
     # -- requests to Raft
 
@@ -152,15 +152,20 @@ class FailedSteps:
         decoded = decode_messages(self._cluster.codecs, frame)
         carried += [paths.BY_RAFT_MESSAGE.get(type(message)) for message in decoded]
         link = network.links.get((source, target))
-        if link is None or not link.up or link.cuts:
+        relayed: list[Sized] = [each.commands for each in decoded if isinstance(each, Relay)]
+        relayed += [each.replies for each in decoded if isinstance(each, Relayed)]
+        is_too_long = self._cluster.case.settings.backend and sum(map(len, relayed)) > MAX_DOUBTED_RELAY
+        if link is None or not link.up or link.cuts or is_too_long:
             send(network, source, target, frame)
             return
-        link.cuts += any(self.choice.failure(source, path, [True]) for path in filter(None, carried))
+        link.cuts += any(self.choice.failure(source, path, (), [True]) for path in filter(None, carried))
         send(network, source, target, frame)
         link.cuts = 0
 
     def _call_engine(self, call_engine: Method, context: NodeContext, *call: Any) -> None:
-        mode = self.choice.failure(context.node, paths.of_backend_call(), _BACKEND_FAILURES)
+        mode = self.choice.failure(
+            context.node, paths.of_backend_call(), ["refused"], ["lost", "unanswered", "late"]
+        )
         if mode is None:
             call_engine(context, *call)
             return
