@@ -12,7 +12,7 @@ import msgspec
 from comity.parsing.scalars import InvalidValueError, parse_duration
 from comity.simulator.commands.shrinking import show
 from comity.simulator.faults.on_events import EVENTS
-from comity.simulator.faults.steps.paths import ANY_STEP, STEPS
+from comity.simulator.faults.steps.paths import STEPS
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
 
@@ -40,7 +40,7 @@ FAULT_TEMPLATES = {
     "wrong-clock": "the clock of node {node} is off by {offset} ms for {duration}",
     "suspend": "node {node} is suspended for {duration}",
     "drift": "the clock of node {node} drifts by {amount} ppm",
-    "failed-steps": "{step} steps begin to fail, for {duration}",
+    "failed-steps": "{steps} steps begin to fail, for {duration}",
 }
 """Fault kind -> its sentence in a schedule, without the time."""
 DELAY_TEMPLATES: dict[DelayKind, str] = {
@@ -77,11 +77,12 @@ _FIELD_PATTERNS = {
     "command": r".+",
     "statement": r".+",
     "event": r"\S+",
-    "step": r"[\w-]+",
+    "steps": r"[\w-]+(?:, [\w-]+)*",
     "place": f"(?:{AT_EVENT_NODE})?",
 }
 ANY_MESSAGE = "message"
 """The word that stands in place of a message type when a delay affects all types."""
+ALL_STEPS = "all"
 KINDS_WITH_VALUE = ("set", "cas", "setnx", "getset", "append", "pair", "put")
 """Operation kinds that take a value."""
 MAX_DURATION_MS = 600_000
@@ -139,7 +140,7 @@ def describe_case(case: Case) -> list[str]:
     for fault in case.faults:
         node, other, *_ = *fault.nodes, 0, 0
         much = {"duration": _time(fault.duration_ms), "factor": fault.amount, "amount": fault.amount}
-        much |= {"offset": fault.amount, "step": fault.step or ANY_STEP}
+        much |= {"offset": fault.amount, "steps": ", ".join(fault.steps) or ALL_STEPS}
         say(fault.kind, fault.at_ms, fault.nodes, node=node, other=other, **much)
         if fault.on:
             lines[-1] = fault.at_ms, _with_event(lines[-1][1], fault)
@@ -215,7 +216,7 @@ def _parse_line(line: str) -> tuple[Any, dict[str, str]]:
         "node": "1",
         "message": ANY_MESSAGE,
         "command": "get x",
-        "step": ANY_STEP,
+        "steps": ALL_STEPS,
     }
     known = [sentence.format(**samples) for sentence in STATEMENT_TEMPLATES.values()]
     nearest = get_close_matches(line[:200], known, 1, 0)[0]
@@ -246,7 +247,7 @@ def _add_statement(schedule: Schedule, kind: Any, fields: dict[str, str], comman
             raise ScheduleError("the duration of this fault must be a whole number of milliseconds")
         amount = int(fields.get("factor") or fields.get("amount") or fields.get("offset") or 0)
         fault = Fault(at_ms=at, kind=kind, nodes=nodes or (1,), duration_ms=int(duration), amount=amount)
-        schedule.faults.append(msgspec.structs.replace(fault, step=_step(fields.get("step", ""))))
+        schedule.faults.append(msgspec.structs.replace(fault, steps=_steps(fields.get("steps", ALL_STEPS))))
     elif kind in DELAY_TEMPLATES:
         if to < at or ("until" in fields and until < at):
             raise ScheduleError("the end time is before the start time; all times are absolute")
@@ -273,10 +274,11 @@ def _add_statement(schedule: Schedule, kind: Any, fields: dict[str, str], comman
         schedule.operations.append(operation)
 
 
-def _step(word: str) -> str:
-    if word and word.lower() not in STEPS:
-        raise ScheduleError(f"unknown step; the steps are {', '.join(STEPS)}")
-    return word.lower()
+def _steps(text: str) -> tuple[str, ...]:
+    steps = () if text.lower() == ALL_STEPS else tuple(text.lower().split(", "))
+    if not set(steps) <= set(STEPS):
+        raise ScheduleError(f"unknown step; write {ALL_STEPS}, or any of {', '.join(STEPS)}")
+    return steps
 
 
 def _ms(time: str) -> float:

@@ -173,8 +173,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The time from that event until the fault strikes."""
     at_event_node: bool = False
     """Whether the node of that event takes the place of the first of `nodes`."""
-    step: str = ""
-    """The steps that "failed-steps" selects; see `faults.steps.paths`."""
+    steps: tuple[str, ...] = ()
+    """The retry paths or families to which "failed-steps" is limited, if any; see `faults.steps.paths`."""
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

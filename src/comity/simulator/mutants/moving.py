@@ -12,7 +12,7 @@ from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.migrations import FROZEN
 from comity.node.control.migration.log_source import LogSource
-from comity.node.control.migration.worker import MigrationWorker, MigrationWorkers
+from comity.node.control.migration.worker import InflightCopy, MigrationWorker, MigrationWorkers
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
@@ -148,6 +148,16 @@ MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500)
 
 mutant = partial(Mutant, nodes=3, per_second=200)
 
+_on_replies = MigrationWorker._on_replies
+
+
+def forgetting_refused_keys(self: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
+    """Handle the replies to a batch that has failed as if it had carried no keys."""
+    if any(reply[:1] == b"-" for reply in replies):
+        sent.keys.clear()
+    _on_replies(self, sent, replies)
+
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="move-deletes-early",
@@ -226,6 +236,13 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=((StagedEngine, "_find", always(None)),),
         plan=world(Settings(thresholds={"StoreLimits.cache_bytes": 1000}), often("reshape", 500, 0)),
         per_second=60,
+    ),
+    Mutant(
+        name="refused-batch-forgotten",
+        wrong="a migration does not copy the keys of a batch again that its target has refused",
+        rule="a key stays due until a target has acknowledged its copy",
+        replacements=((MigrationWorker, "_on_replies", forgetting_refused_keys),),
+        combined=True,
     ),
     mutant(
         name="moves-cross",

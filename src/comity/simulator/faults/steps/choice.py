@@ -56,7 +56,7 @@ class StepChoice:
         """Return one of the possible failures if this step is to fail. `doubts` leave its outcome unknown."""
         is_limited = path in SEEN_BY_CLIENTS and bool(self._cluster.case.rounds)
         possible = [*rejections, *(() if is_limited and self._doubts >= MAX_DOUBTS_PER_ROUND else doubts)]
-        if not possible or not any(covers(fault.step, path) for fault in self.active):
+        if not possible or not any(covers(fault.steps, path) for fault in self.active):
             return None
         if path not in self._streams:
             self._streams[path] = SeededRng(self._cluster.case.seed, f"failed steps {path}")

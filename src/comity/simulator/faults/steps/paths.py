@@ -46,7 +46,6 @@ BY_SENDER = {
 BY_BACKEND_CALLER = {
     "control.migration": "backend-migration",
     "groups.external.scan": "backend-listing",
-    "groups.external.flush_pages": "backend-flush",
 }
 BY_ENVELOPE = {
     messages.KIND_FORWARD: "relay-batch",
@@ -70,14 +69,13 @@ _TABLES = (BY_COMMAND, BY_STAGE, BY_SENDER, BY_BACKEND_CALLER, BY_ENVELOPE, BY_R
 _LISTED = {path for table in _TABLES for path in table.values()}
 PATHS = tuple(sorted({*_LISTED, SWITCH, OTHER_REQUEST, OTHER_CALL, PROPOSAL, EXPIRY, MEMBERSHIP}))
 FAMILIES = tuple(dict.fromkeys(path.partition("-")[0] for path in PATHS))
-ANY_STEP = "any"
-STEPS = (ANY_STEP, *FAMILIES, *PATHS)
-"""The values of `Fault.step`."""
+STEPS = (*FAMILIES, *PATHS)
+"""The names in `Fault.steps`."""
 
 
-def covers(step: str, path: str) -> bool:
-    """Return whether a value of `Fault.step` selects a path."""
-    return step in ("", ANY_STEP, path, path.partition("-")[0])
+def covers(steps: tuple[str, ...], path: str) -> bool:
+    """Return whether `Fault.steps` selects a path."""
+    return not steps or path in steps or path.partition("-")[0] in steps
 
 
 def callers() -> Iterator[str]:

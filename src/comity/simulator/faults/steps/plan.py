@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from comity.replica import SeededRng
 from comity.simulator.commands.shrinking import show
 from comity.simulator.faults.steps.choice import FAILED_STEPS
-from comity.simulator.faults.steps.paths import ANY_STEP
+from comity.simulator.faults.steps.paths import FAMILIES
 from comity.simulator.settings import Case, Fault, Round
 
 EVERY_SEEDS = 5
@@ -15,8 +15,8 @@ ROUND_MS, AFTERMATH_MS = 300, 1500
 """How long the fault lasts in an ordinary round, and how long it outlasts the start of a rare command or the
 end of another fault. It then meets the catching up and the repair that follow.
 """
-_LONG_FAMILIES = ("migration", "transaction", "catalogue", "backend")
-"""Their steps follow one another, and the later ones need that nothing else delays the first."""
+_COMMON_FAMILIES = ("backend", "catalogue", "log", "relay", "transaction")
+"""Each is spared half of the time, because its failures keep rarer steps from starting."""
 
 
 def with_failed_steps(case: Case) -> Case:
@@ -27,11 +27,13 @@ def with_failed_steps(case: Case) -> Case:
 def always_with_failed_steps(case: Case) -> Case:
     """Add the fault to about half of a case's rounds, or else to most of its duration."""
     stream = SeededRng(case.seed, "failed steps")
-    families = [each for each in _LONG_FAMILIES if each != "backend" or case.settings.backend]
+
+    def families() -> tuple[str, ...]:
+        return tuple(each for each in FAMILIES if each not in _COMMON_FAMILIES or stream.chance(0.5))
+
     added = [
-        Fault(at_ms=at_ms, kind=FAILED_STEPS, duration_ms=duration_ms, step=step)
+        Fault(at_ms=at_ms, kind=FAILED_STEPS, duration_ms=duration_ms, steps=families())
         for at_ms, duration_ms in (_in_rounds(case, stream) if case.rounds else _thirds(case))
-        for step in stream.pick(([ANY_STEP], [ANY_STEP], families))
     ]
     return replace(case, faults=(*case.faults, *added))
 
