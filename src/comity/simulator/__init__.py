@@ -31,6 +31,7 @@ From the top layer down (`pyproject.toml` has the exact order):
 - `settings`, `sim_profiles` and `errors` define a run's inputs and violations.
 
 To add a fault, write a method of `faults.injector.Nemesis` and list its name in `faults.injector.KINDS` and
-`scenario.FAMILIES`. To add a client operation, handle it in `workloads.clients` and give it a weight in
-`workloads.plan`. A protocol's simulation profiles are in its own package.
+`scenario.FAMILIES`. A new retry path gets a line in `faults.steps.paths`. To add a client operation, handle
+it in `workloads.clients` and give it a weight in `workloads.plan`. A protocol's simulation profiles are in
+its own package.
 """

@@ -146,9 +146,7 @@ overlapping_migrations = world(Settings(), FaultSeries(900, 1500, _overlap_migra
 MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500))
 """Fault series that migrate keys while some nodes learn of it late."""
 
-mutant = partial(Mutant, nodes=3, per_second=200)
-
-_on_replies = MigrationWorker._on_replies
+_on_replies = vars(MigrationWorker)["_on_replies"]
 
 
 def forgetting_refused_keys(self: MigrationWorker, sent: InflightCopy, replies: list[bytes]) -> None:
@@ -157,6 +155,8 @@ def forgetting_refused_keys(self: MigrationWorker, sent: InflightCopy, replies: 
         sent.keys.clear()
     _on_replies(self, sent, replies)
 
+
+mutant = partial(Mutant, nodes=3, per_second=200)
 
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
