@@ -73,11 +73,11 @@ def test_choice_of_faults_removes_it(default_plan, options):
 
 
 def test_schedule_fails_only_the_named_steps_and_leaves_no_wrapper():
-    line = "at 0 ms relay-batch, migration steps begin to fail, for 900 ms"
+    line = "at 0 ms relay-batch, migration steps begin to fail, for 2000 ms"
     faults = tuple(schedule_text.read(line, 3, {}).faults)
     assert schedule_text.describe_case(Case(seed=0, faults=faults)) == [line]
     submit = LogReplica.submit
-    case = Plan(nodes=3, duration_ms=1000).case(0)
+    case = Plan(nodes=3, duration_ms=2000).case(0)
     result = run_case(replace(case, faults=faults))
     assert result.violation is None
     assert failures_of(result).keys() == {"relay-batch"}
