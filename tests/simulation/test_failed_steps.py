@@ -77,7 +77,7 @@ def test_schedule_fails_only_the_named_steps_and_leaves_no_wrapper():
     faults = tuple(schedule_text.read(line, 3, {}).faults)
     assert schedule_text.describe_case(Case(seed=0, faults=faults)) == [line]
     submit = LogReplica.submit
-    case = Plan(nodes=3, duration_ms=2000).case(0)
+    case = Plan(nodes=3, duration_ms=2000).case(1)
     result = run_case(replace(case, faults=faults))
     assert result.violation is None
     assert failures_of(result).keys() == {"relay-batch"}
