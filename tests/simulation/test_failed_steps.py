@@ -9,7 +9,6 @@ from comity.cli.simulate_options import ScenarioOptions
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator import schedule_text
 from comity.simulator.campaign import Plan
-from comity.simulator.combined.plan import combined_case
 from comity.simulator.faults.steps.choice import FAILED_STEPS, StepChoice
 from comity.simulator.faults.steps.paths import PATHS
 from comity.simulator.faults.steps.plan import EVERY_SEEDS
@@ -18,7 +17,7 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Fault, decode_case, encode_case
 
 WORKLOADS = {
-    "combined": combined_case,
+    "combined": Plan(combined="only").case,
     "generated": Plan().generated_case,
     "backend": Plan(protocol="engine").backend_case,
 }
