@@ -321,7 +321,7 @@ OPTIONS = (
 
 def workload_of(case: Case) -> Workload | None:
     """Return the workload of a case, or None for a basic case."""
-    return next((each for each in _TABLE if each.owns(case)), None)
+    return next((each for each in WORKLOADS.values() if each.owns(case)), None)
 
 
 def selected_by(option: str, protocol: str) -> list[Workload]:
@@ -329,7 +329,7 @@ def selected_by(option: str, protocol: str) -> list[Workload]:
 
     Of several, mutants use the first, and the last replaces the basic case.
     """
-    found = [each for each in _TABLE if each.option == option and protocol in each.protocols]
+    found = [each for each in WORKLOADS.values() if each.option == option and protocol in each.protocols]
     return found or [WORKLOADS[option]]
 
 
