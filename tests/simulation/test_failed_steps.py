@@ -11,7 +11,7 @@ from comity.simulator import schedule_text
 from comity.simulator.campaign import Plan
 from comity.simulator.faults.steps.choice import FAILED_STEPS, StepChoice
 from comity.simulator.faults.steps.paths import PATHS
-from comity.simulator.faults.steps.plan import EVERY_SEEDS
+from comity.simulator.faults.steps.plan import EVERY_SEEDS, always_with_failed_steps
 from comity.simulator.generate import run_case
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Fault, decode_case, encode_case
@@ -43,7 +43,8 @@ def has_fault(case):
 def test_every_retry_path_is_struck_and_recovers():
     left = set(PATHS)
     for workload, seed in SEEDS:
-        result = run_case(WORKLOADS[workload](seed))
+        case = WORKLOADS[workload](seed)  # A seed with a rolled-back disk has no other fault of the nodes.
+        result = run_case(case if has_fault(case) else always_with_failed_steps(case))
         assert (result.violation, result.undecided_rounds) == (None, 0), (workload, seed)
         if not (left := left - failures_of(result).keys()):
             return
