@@ -16,7 +16,7 @@ LEADER, FOLLOWER, OTHER = 1, 2, 3
 QUIET = Case(seed=1, nodes=3, duration_ms=1000, settings=Settings(listeners=False), is_strict=True)
 
 
-def verdict_on(reply, faults=(), after_ms=100, waits_ms=0):
+def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5):
     """Return the verdict if `FOLLOWER` gives this reply, or closes the connection, some time after faults."""
     simulation = Simulation(QUIET)
     watch, cluster, world = Watch(simulation), simulation.cluster, simulation.world
@@ -25,7 +25,9 @@ def verdict_on(reply, faults=(), after_ms=100, waits_ms=0):
     world.run_until(800 * MS)
     assert cluster.leader().number == LEADER
     for kind, *nodes in faults:
-        simulation.nemesis.inject(Fault(at_ms=0, kind=kind, nodes=tuple(nodes), duration_ms=200, amount=5))
+        simulation.nemesis.inject(
+            Fault(at_ms=0, kind=kind, nodes=tuple(nodes), duration_ms=200, amount=amount)
+        )
     world.run_until(world.now_ns + after_ms * MS)
     connection, stale_generation = cluster.new_connection(None), -1
     cluster.send_bytes(cluster.processes[FOLLOWER], stale_generation, connection, encode_command("GET", "k"))
@@ -56,6 +58,12 @@ def test_outage_needs_a_fault_of_the_node_or_its_leader(reply, waits_ms, faults,
 
 def test_cause_expires():
     assert verdict_on(NO_QUORUM, [("pause", LEADER)], after_ms=2500).kind == "unexplained"
+
+
+@pytest.mark.parametrize("fault", [("slow-disk", FOLLOWER), ("slow-link", FOLLOWER, LEADER)])
+def test_slowness_lasts_until_what_it_has_slowed_is_done(fault):
+    assert verdict_on(NO_QUORUM, [fault], after_ms=2500, amount=9999) is None
+    assert verdict_on(NO_QUORUM, [fault], after_ms=2500).kind == "unexplained"
 
 
 def test_cause_must_be_of_the_right_kind():

@@ -11,7 +11,7 @@ from comity.simulator.causes.timeline import Cause, Episode, Timeline
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.network import Link
 from comity.simulator.settings import Fault, Hardware
-from comity.units import MILLISECOND_NS
+from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
 
 def _each(cause: Cause, kinds: str) -> dict[str, Cause]:
@@ -55,6 +55,8 @@ CONTENDS_AFTER_NS = 100 * MILLISECOND_NS
 """A shorter script or transaction explains nothing."""
 THROTTLED_SNAPSHOT_NS = 20_000 * MILLISECOND_NS
 """How long a replica may need to catch up in a case that lowers the rate of snapshots."""
+LONGEST_JITTER = 8
+"""A frame's jitter hardly ever exceeds this multiple of its mean."""
 FAR_US = 50_000
 """On a topology with a longer link, only the symptoms that nothing explains are violations."""
 
@@ -109,7 +111,19 @@ class Sources:
         if cause is Cause.LOST_DATA:
             self.timeline.update(cause, () if fault.kind == "rot-chunks" else fault.nodes, True)
         elif cause:
-            self.timeline.add(cause, fault.nodes, fault.duration_ms * MILLISECOND_NS)
+            self.timeline.add(
+                cause, fault.nodes, fault.duration_ms * MILLISECOND_NS + self._overhang_ns(fault)
+            )
+
+    def _overhang_ns(self, fault: Fault) -> int:
+        """Return how long a write or a frame that a fault has slowed may stay under way after its end."""
+        settings = self._cluster.case.settings
+        if fault.kind == "slow-disk":
+            return fault.amount * max(*settings.fsync_us, *settings.job_us) * MICROSECOND_NS
+        if fault.kind == "slow-link":
+            latency_ns = self._network.links[fault.nodes[0], fault.nodes[1]].latency_ns
+            return fault.amount * (latency_ns + LONGEST_JITTER * settings.jitter_us * MICROSECOND_NS)
+        return 0
 
     def on_answered(self, request: Request, now_ns: int) -> None:
         cause = COMMANDS.get(request.name)
