@@ -30,6 +30,11 @@ def test_seeds_pass_and_restore_unfinished_work(seeds):
         assert checked[kind] > 0, kind
 
 
+def test_shard_that_is_removed_during_a_capture_causes_no_partial_point():
+    result = run_case(replace(combined_case(412), is_strict=True))
+    assert (result.violation, combined_case(412).faults) == (None, ())
+
+
 def test_saved_case_has_the_same_trace_in_another_process():
     cases = map(combined_case, range(50))
     case = next(each for each in cases if {"backup-kill", "bucket-trouble"} <= {f.kind for f in each.faults})

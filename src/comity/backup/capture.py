@@ -241,7 +241,7 @@ class BackupCapture:
         if unknown or not (positions and lives):
             self.last_error = "nodes are responding too slowly, or keyspaces are being created or dropped"
             return False
-        if any((each.groups or {}).keys() - self._groups.keys() for each in after.values()):
+        if any(self._outdates_capture(each.groups) for each in after.values() if each.groups):
             return False
         shares = {
             number: GroupManifest(
@@ -265,6 +265,15 @@ class BackupCapture:
         if notices:
             nodes.request(notices, bool, POLL_TIMEOUT_S)
         return True
+
+    def _outdates_capture(self, groups: Mapping[int, Group]) -> bool:
+        """Return whether a newer catalogue has a new group, or has removed one before its log was copied."""
+        behind = {
+            number
+            for number, log in self._log_copies.items()
+            if not (log.exact or self._groups[number].fixed)
+        }
+        return bool(groups.keys() - self._groups.keys() or behind - groups.keys())
 
     def _set_targets(
         self, present: Mapping[str, Greeting], positions: Mapping[str, Mapping[int, LogPosition]]
