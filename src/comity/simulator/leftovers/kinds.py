@@ -14,6 +14,7 @@ from comity.node.commands.backup.session import BackupSession
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.node.search.aggregate_commands import AggregateCommands
 from comity.protocols.paxos import PaxosCore
@@ -94,9 +95,9 @@ def _backup_sessions(process: Process) -> list[BackupSession]:
     return [] if session is None else [session]
 
 
-def _request_memory(process: Process) -> list[str]:
+def _request_memory(process: Process, ignored: Use | None = None) -> list[str]:
     counts = attrgetter("context.memory._counts")(host_of(process))
-    return [f"{held_bytes()} bytes for {use.name}" for use, held_bytes in counts if held_bytes()]
+    return [f"{held()} bytes for {use.name}" for use, held in counts if held() and use is not ignored]
 
 
 def _timers(names: str) -> Find:
@@ -141,7 +142,8 @@ KINDS = (
     Kind("forwarded requests", REQUEST_S, _each("router.proxies", "requests pool._inflight pool.waiting")),
     Kind("forwarded requests", REQUEST_S, _each("factory.relay_queues._queues", "_inflight")),
     Kind("incomplete messages", MINUTES_S, _each("context.flow._incoming", "_messages")),
-    Kind("reserved memory", REQUEST_S, _request_memory),
+    Kind("reserved memory", REQUEST_S, partial(_request_memory, ignored=Use.AGGREGATIONS)),
+    Kind("reserved memory", MINUTES_S, _request_memory),  # An idle search cursor keeps its rows.
     Kind("reserved memory", REQUEST_S, _node(
         "clients.input_room._holders clients.input_room.waiting clients.output_room._expected "
         "clients.output_room.waiting scatter_gather.early_replies._bytes")),
