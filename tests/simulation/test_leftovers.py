@@ -23,6 +23,14 @@ def test_check_changes_nothing_in_the_result_of_a_healthy_run():
     assert result == run_case(replace(case, is_strict=False))
 
 
+@pytest.mark.parametrize("action", [[].clear, [].__len__])
+def test_any_callable_may_still_be_scheduled_at_the_end(action):
+    def attach(simulation):
+        simulation.world.at(1000 * SECOND_NS, action)
+
+    assert run_case(quiet_case(SHORT_SEED), attach).violation is None
+
+
 def test_state_of_a_closed_connection_fails_only_a_strict_case(monkeypatch):
     monkeypatch.setattr(RateLimiter, "on_disconnect", lambda *_: None)
     violation = run_case(case := quiet_case(SHORT_SEED)).violation

@@ -74,7 +74,8 @@ def _is_whole(cluster: Cluster) -> bool:
 def _is_of_workload(action: Callable[..., None]) -> bool:
     while isinstance(action, partial):
         action = action.func
-    return action.__module__.endswith(".threads") or not action.__module__.startswith(_SURROUNDINGS)
+    module = getattr(action, "__module__", None) or ""  # The methods of built-in types have none.
+    return module.endswith(".threads") or not module.startswith(_SURROUNDINGS)
 
 
 def _await_clean_up(clusters: Sequence[Cluster], retention_s: int) -> None:
