@@ -83,8 +83,13 @@ class Proposer:
         self._filter.clear()
         is_holding = self.large_entry_pending or self.replica.machine.indexes_are_overdue
         if is_holding or self.gathering.until_ns != NEVER:
-            self.large_entry_pending, self.forwarded, self.forwarded_size = False, [], 0
+            self.large_entry_pending = False
+            self.drop_forwarded()
         self.gathering = Gathering(self.context.node)
+
+    def drop_forwarded(self) -> None:
+        """Forget the batches that wait here. Their nodes send them to the next leader."""
+        self.forwarded, self.forwarded_size = [], 0
 
     def on_forward(self, peer: int, body: bytes | memoryview) -> None:
         """Queue another node's batches for the next proposal, or decline them if this node is not the leader.

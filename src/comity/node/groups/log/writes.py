@@ -128,6 +128,8 @@ class WritePipeline:
         if self.inflight_batches and context.timeout_extension.ns:
             self._renew_extension()
         if leader != context.node:
+            if self.proposer.forwarded:
+                self.proposer.drop_forwarded()
             if self.inflight_batches and leader:
                 self._forward(leader, now_ns)
         elif context.groups_at_barrier is not None:
