@@ -35,7 +35,8 @@ def test_every_step_passes(seed, steps):
 
 
 def test_only_default_seeds_of_engine_have_the_workload(default_plan):
-    assert attachment_case(0) in replace(default_plan, protocol="engine").further_cases(0)
+    strict = replace(attachment_case(0), is_strict=True)
+    assert strict in replace(default_plan, protocol="engine").further_cases(0)
     assert not any(case.attachments for case in default_plan.further_cases(0))
 
 

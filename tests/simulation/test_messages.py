@@ -31,7 +31,8 @@ def test_saved_case_with_a_watch_and_failing_calls_passes_and_replays():
 
 
 def test_only_default_seeds_of_engine_have_the_workload(default_plan):
-    assert message_case(0) in replace(default_plan, protocol="engine").further_cases(0)
+    strict = replace(message_case(0), is_strict=True)
+    assert strict in replace(default_plan, protocol="engine").further_cases(0)
     assert not any(case.messages for case in default_plan.further_cases(0))
 
 
