@@ -24,6 +24,8 @@ class Batches:
     executed: dict[Ticket, int] = field(default_factory=dict)
     """How many commands of a request have a reply, up to the last that was executed under its ticket."""
     settled: set[Ticket] = field(default_factory=set)
+    settling: list[tuple[list[bytes], bytes]] = field(default_factory=list)
+    """The COMITY.SETTLE commands of the batch that is running, with their replies."""
 
     def inherit(self, source: Batches) -> None:
         """Take over the tickets of a group whose keys have moved here."""
@@ -46,8 +48,12 @@ class Batches:
         self.last[batch.origin] = max(position, self.last.get(batch.origin, position))
 
     def on_ticket_replies(self, batch: Batch, replies: list[bytes]) -> None:
-        """Check the replies to an executed batch that has tickets."""
+        """Check the replies to an executed batch, and its settlements, in the order of its commands."""
+        settling, self.settling = self.settling, []
         for record in batch.ticket_records:
+            earlier = batch.commands[: record.at]
+            while settling and settling[0][0] in earlier:
+                self._on_settled(*settling.pop(0))
             ticket = record.channel, record.sequence
             own = replies[record.at : record.at + (record.count or 1)]
             count = len(own) - own.count(FENCED)
@@ -55,8 +61,10 @@ class Batches:
                 broken("exactly-once", f"a command ran under the settled ticket {ticket}")
             if count and record.count:
                 self.executed[ticket] = record.position + len(record.replies) + count
+        for args, reply in settling:
+            self._on_settled(args, reply)
 
-    def on_settled(self, args: list[bytes], reply: bytes) -> None:
+    def _on_settled(self, args: list[bytes], reply: bytes) -> None:
         """Check COMITY.SETTLE. Its sender executes all commands again for which it gets no reply."""
         ticket = args[1], int(args[2])
         self.settled.add(ticket)

@@ -81,7 +81,7 @@ class Group:
                 batches.on_rejected(batch)
             return answer
         batches.on_executed(batch, frozen_version)
-        if batch.ticket_records:
+        if batch.ticket_records or batches.settling:
             replies = (
                 answer.replies if answer else machine.recent_replies(batch.origin)[1].get(batch.sequence)
             )
@@ -154,7 +154,7 @@ class Group:
     def settle(self, handler: Apply, context: CommandContext, args: list[bytes]) -> bytes:
         """COMITY.SETTLE."""
         reply = handler(context, args)
-        self.batches.on_settled(args, reply)
+        self.batches.settling.append((args, reply))
         return reply
 
     def freeze(self, handler: Apply, context: CommandContext, args: list[bytes]) -> bytes:
