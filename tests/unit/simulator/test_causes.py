@@ -97,3 +97,12 @@ def test_replies_meet_their_requests_across_chunks_and_pushes():
         (b"GET", 1, False, 1),
         (b"BLPOP", 2, True, 2),
     ]
+
+
+@pytest.mark.parametrize(("reorder", "is_explained"), [(0.0, False), (0.1, True)])
+def test_reordered_frames_explain_a_late_decision(reorder, is_explained):
+    def attach(simulation):
+        simulation.world.at(1300 * MS, simulation.cluster.on_log_event, LEADER, "transaction left undecided")
+
+    case = replace(QUIET, settings=replace(QUIET.settings, reorder=reorder))
+    assert (run_case(case, attach).violation is None) == is_explained

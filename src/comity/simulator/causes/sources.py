@@ -154,12 +154,14 @@ class Sources:
         )
         present = (
             bool(self._network.loss),
+            bool(self._network.reorder),
             is_backend_faulty,
             self._may_lack_members and self._lacks_members(),
         )
         if present != self._sampled:
             self._sampled = present
-            for cause, is_present in zip((Cause.LOSS, Cause.BACKEND, Cause.MEMBERS), present, strict=True):
+            causes = (Cause.LOSS, Cause.REORDERING, Cause.BACKEND, Cause.MEMBERS)
+            for cause, is_present in zip(causes, present, strict=True):
                 self.timeline.update(cause, (), is_present)
 
     def _lacks_members(self) -> bool:

@@ -36,6 +36,8 @@ HELD = Symptom(_FAULTS | _MOVES | Cause.LOAD)
 CONFLICT = Symptom(HELD.anywhere | Cause.CONTENTION)
 DELAY = Symptom(OUTAGE.anywhere | _MOVES | Cause.CONTENTION, on_the_way=AVOIDABLE)
 CLOSED = Symptom(OUTAGE.anywhere | Cause.UPGRADE, on_the_way=AVOIDABLE)
+UNSUBSCRIBED = Symptom(CLOSED.anywhere | Cause.MIGRATION, on_the_way=AVOIDABLE)
+"""A node that adopts a cutover later than others disconnects the subscribers who have missed writes."""
 
 # fmt: off
 _ERRORS: tuple[tuple[Symptom | None, tuple[str, ...]], ...] = (
@@ -97,7 +99,8 @@ EVENTS: dict[str, Symptom] = {
     "state engine cannot write, and is tried until it can": Symptom(Cause.OTHER, here=Cause.FULL_DISK),
     "state engine failed": Symptom(here=Cause.LOST_DATA),
     "disk stalled": Symptom(Cause.OTHER, here=_BAD_DISK),
-    "transaction left undecided": HELD,
+    # A decision that overtakes an earlier batch of its node is skipped, until it is sent again.
+    "transaction left undecided": Symptom(HELD.anywhere | Cause.REORDERING),
     "move begins anew": Symptom(_FAULTS | Cause.FLUSH),
     "move given up": Symptom(_FAULTS | Cause.FLUSH),
     "peer lost": Symptom(OF_A_NODE | Cause.LINK | Cause.MEMBERS | Cause.OTHER),

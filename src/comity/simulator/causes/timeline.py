@@ -32,6 +32,8 @@ class Cause(Flag):
     """The link between two nodes is cut, reset or slow."""
     LOSS = auto()
     """All links lose frames."""
+    REORDERING = auto()
+    """Frames overtake each other."""
     CLOCK = auto()
     MEMBERS = auto()
     HANDOVER = auto()

@@ -19,6 +19,7 @@ from comity.simulator.causes.symptoms import (
     NEVER,
     NEW_VIEW,
     SLOW_NS,
+    UNSUBSCRIBED,
     Symptom,
     symptom_of,
 )
@@ -170,7 +171,8 @@ class Watch:
         if conversation is not None and self._cluster.processes[conversation.node].host is not None:
             request = conversation.waiting[0] if conversation.waiting else None
             text = f"the node closed a connection during {_shown(request)}"
-            self.note(CLOSED, text, conversation.node, request.sent_ns if request else self._world.now_ns)
+            symptom = CLOSED if conversation.is_paired else UNSUBSCRIBED
+            self.note(symptom, text, conversation.node, request.sent_ns if request else self._world.now_ns)
         self._on_ended(connection)
 
     def _on_ended(self, connection: int) -> None:
