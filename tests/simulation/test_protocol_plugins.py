@@ -10,12 +10,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from comity.cli.main import main
 from comity.protocols import load
 from comity.protocols.plugins import read, with_outside
 from comity.simulator.campaign import Plan, hunt
-from comity.simulator.generate import run_case
+from comity.simulator.generate import mutant_case, run_case
+from comity.simulator.mutants import mutant_named
 from comity.simulator.plugins import include
 
 ROOT = Path(__file__).parents[2]
@@ -45,6 +47,12 @@ def test_example_fails_only_with_its_mutant(name: str) -> None:
     assert hunted.violation.kind != "exception"
     assert run_case(Plan(mutant=mutant, source=source, bug=False).case(hunted.seed)).violation is None
     assert name not in load()
+
+
+@pytest.mark.parametrize("workload", [{}, {"generated": True}, {"crowd": True}])
+def test_mutant_of_an_external_protocol_gets_no_strict_case(workload: dict[str, bool]) -> None:
+    mutant = mutant_named(include(str(EXAMPLES / "viewstamped.py")).mutants[0])
+    assert not mutant_case(replace(mutant, **workload), 0).is_strict
 
 
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])

@@ -144,7 +144,8 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if workload := workload_for(mutant):
-        return msgspec.structs.replace(workload.mutant_case(seed, mutant), mutant=mutant.name, is_strict=True)
+        case = workload.mutant_case(seed, mutant)
+        return msgspec.structs.replace(case, mutant=mutant.name, is_strict=not trial_of(case.protocol).source)
     case = case_of(
         seed,
         nodes=mutant.nodes,
@@ -169,7 +170,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
 
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
     """Run a case, inserting its mutant if it names one. `attach` is called with the simulation before it
-    starts.
+    starts. After a strict case has passed, its cluster runs on without clients; see `leftovers`.
     """
     include(case.source)
     crashes: list[str] = []
