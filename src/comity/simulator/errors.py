@@ -28,12 +28,13 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - linearizability, level, session, order, total, elements, transactions: clients saw impossible results.
     - model: the replies to generated commands, their events or the data after them fit no run of one server.
     - feed: a change feed repeats or reorders events, misreports an expiry, or rejects a valid cursor.
-    - sleeper: a client stays blocked beside data that it could take.
+    - sleeper, waiter: a client stays blocked beside data that it could take, or on a node that is cut off.
     - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
     - derived-state: an index, a count or a feed's size does not fit a replica's data.
     - stored-state, exactly-once, migration: see `state_checks`.
+    - backup, retention, undo, restore, writes: a recovery point or the data is wrong, see `combined`.
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - refusal: a node whose disk is intact was refused as one that has lost data, or an old copy was not.

@@ -88,7 +88,8 @@ class Watch:
                 for each in self.sources.timeline.during(finding.from_ns, finding.to_ns)
             }
         )
-        detail = f"{finding.text}, and nothing explains it. Present: {', '.join(present) or 'no cause'}"
+        unfit = f" These were present, but cannot cause it there: {', '.join(present)}" if present else ""
+        detail = f"{finding.text}, and no fault or action explains it.{unfit}"
         return Violation(
             kind=UNEXPLAINED, detail=detail, time_ms=finding.to_ns // MILLISECOND_NS, node=finding.node
         )
