@@ -106,7 +106,7 @@ class RestoreChecks:
                 try:
                     self._restore(archive, name)
                 except BackupError:
-                    if not version.is_damaged:
+                    if not (version.is_damaged or self._is_half_deleted(name, version, until_ns)):
                         raise
         if version.is_damaged and until_ns != NEVER:
             return
@@ -122,6 +122,17 @@ class RestoreChecks:
                 raise BackupError("the status denies that the newest recovery point can be restored")
             if not version.is_damaged:
                 self._check_retention(available)
+
+    def _is_half_deleted(self, name: PackName, version: Version, until_ns: int) -> bool:
+        """Return whether a point is listed only because a deletion has not yet reached a garbled copy.
+
+        `TargetRules` has checked that the original might go.
+        """
+        ledger = self._site.bucket.ledger
+        held = {each for key, data in version.objects.items() for each in ledger.inside(key, data)}
+        return until_ns != NEVER and not any(
+            each.name == name and each.needs <= held for each in ledger.segments
+        )
 
     def _check_retention(self, available: Collection[PackName]) -> None:
         """Check that the data of the start of the retention period can still be restored."""
@@ -178,8 +189,9 @@ class RestoreChecks:
         try:
             found = replay_before(archive, archive.list_packs(), event, MemoryEngine())
         except BackupError as error:
+            has_expired = version.at_ns > call.sent_ns + self._site.options.keep_s * SECOND_NS
             if self._claimed_ns(call.sent_ns) and not (
-                version.is_damaged or isinstance(error, OvertakenError)
+                version.is_damaged or has_expired or isinstance(error, OvertakenError)
             ):
                 raise ViolationFound("undo", f"{what} fails: {error}") from None
             return
