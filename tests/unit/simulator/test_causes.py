@@ -1,5 +1,7 @@
 """The `unexplained` check accepts a symptom only with a cause of its kind, place and time."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -105,4 +107,14 @@ def test_reordered_frames_explain_a_late_decision(reorder, is_explained):
         simulation.world.at(1300 * MS, simulation.cluster.on_log_event, LEADER, "transaction left undecided")
 
     case = replace(QUIET, settings=replace(QUIET.settings, reorder=reorder))
+    assert (run_case(case, attach).violation is None) == is_explained
+
+
+@pytest.mark.parametrize(("reason", "is_explained"), [("INDETERMINATE no answer", True), ("other", False)])
+def test_cause_of_a_timeout_may_be_as_old_as_its_request(reason, is_explained):
+    def attach(simulation):
+        restart = partial(simulation.cluster.on_log_event, LEADER, "move begins anew", reason=reason)
+        simulation.world.at(4000 * MS, restart)
+
+    case = replace(QUIET, duration_ms=4000, faults=(Fault(at_ms=0, kind="pause", nodes=(OTHER,)),))
     assert (run_case(case, attach).violation is None) == is_explained

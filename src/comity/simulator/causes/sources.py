@@ -143,6 +143,8 @@ class Sources:
                 # The last stage only removes the old groups, and may wait long for a backup to copy them.
                 is_moving = any(each.stage != CLEARING for each in catalogue.migrations.values())
                 self.timeline.update(Cause.MIGRATION, (), is_moving)
+        elif event == "view":
+            self.timeline.add(Cause.VIEW)
         elif event == "keyspace has no leader":
             self.check_links()
 

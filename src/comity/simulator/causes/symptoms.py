@@ -100,7 +100,7 @@ EVENTS: dict[str, Symptom] = {
     "state engine failed": Symptom(here=Cause.LOST_DATA),
     "disk stalled": Symptom(Cause.OTHER, here=_BAD_DISK),
     # A decision that overtakes an earlier batch of its node is skipped, until it is sent again.
-    "transaction left undecided": Symptom(HELD.anywhere | Cause.REORDERING),
+    "transaction left undecided": Symptom(HELD.anywhere | Cause.REORDERING | Cause.VIEW),
     "move begins anew": Symptom(_FAULTS | Cause.FLUSH),
     "move given up": Symptom(_FAULTS | Cause.FLUSH),
     "peer lost": Symptom(OF_A_NODE | Cause.LINK | Cause.MEMBERS | Cause.OTHER),

@@ -38,6 +38,8 @@ class Cause(Flag):
     MEMBERS = auto()
     HANDOVER = auto()
     """A leader hands over."""
+    VIEW = auto()
+    """A group gets a new view, whose members may have to wait until a lease of the old one ends."""
     MIGRATION = auto()
     """Keys move, or a keyspace is created, changed or dropped."""
     FLUSH = auto()

@@ -188,7 +188,9 @@ class Watch:
         now_ns = self._world.now_ns
         self.sources.on_log_event(node, event, fields)
         if (symptom := EVENTS.get(event)) is not None:
-            self.note(symptom, f"the node logged '{event}' with {fields}", node, now_ns)
+            has_timed_out = str(fields.get("reason")).startswith("INDETERMINATE no answer")
+            from_ns = now_ns - UNPAIRED_NS if has_timed_out else now_ns
+            self.note(symptom, f"the node logged '{event}' with {fields}", node, from_ns)
         elif event == "keyspace has a leader" and fields["leader"] == node:
             self._on_elected(node, fields["keyspace"])
 
