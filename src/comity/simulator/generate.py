@@ -145,6 +145,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if workload := workload_for(mutant):
         case = workload.mutant_case(seed, mutant)
+        case = mutant.scenario(case) if mutant.scenario else case
         return msgspec.structs.replace(case, mutant=mutant.name, is_strict=not trial_of(case.protocol).source)
     case = case_of(
         seed,

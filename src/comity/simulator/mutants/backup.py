@@ -9,6 +9,7 @@ from comity.backup.event_cut import EventCut
 from comity.backup.image import Image
 from comity.backup.service import Service
 from comity.node.groups.backup_barrier import WriteBarrier
+from comity.simulator.mutants.backup_scenarios import flushes_in_transactions, transactions_at_every_point
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.store.state.txn_table import TxnId
 
@@ -40,6 +41,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a recovery point has every acknowledged transaction, and none in part",
         replacements=((Image, "resolve_transactions", always(None)),),
         combined=True,
+        scenario=transactions_at_every_point,
     ),
     Mutant(
         name="restore-commits-on-one-vote",
@@ -61,6 +63,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="an undo has every write that was acknowledged before its command",
         replacements=((EventCut, "_prepared_flushes", always([])),),
         combined=True,
+        scenario=flushes_in_transactions,
     ),
     Mutant(
         name="spool-uploads-past-a-loss",

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.simulator.mutants.plans import Plan
-from comity.simulator.settings import Delay, Fault
+from comity.simulator.settings import Case, Delay, Fault
 
 Replacement = tuple[type | ModuleType, str, Any]
 """A patch: (class or module, attribute name, temporary value)."""
@@ -81,6 +81,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The same for their log part."""
     rewinds: bool = False
     """The same for their rewind part."""
+    scenario: Callable[[Case], Case] | None = None
+    """Rewrites the case of the mutant's workload, to bring about a situation that few seeds have."""
 
 
 def always(value: Any) -> Callable[..., Any]:
