@@ -34,6 +34,7 @@ from comity.node.runtime.messages.backup import (
     Position,
     Progress,
 )
+from comity.node.runtime.messages.scrub import Divergence
 from comity.parsing.addresses import is_wildcard
 
 POLL_TIMEOUT_S = 0.5
@@ -102,11 +103,13 @@ class BackupCapture:
         """
         self._moved_nodes: set[int] = set()
         """The nodes whose address has changed. A seed stands in for one only while it answers there."""
+        self._divergences: dict[int, tuple[Divergence, ...]] = {}
+        """What each node has last reported, by node ID."""
         self._groups: dict[int, Group] = {}
         self._log_copies: dict[int, LogCopy] = {}
         self._leaderless_copies: dict[int, RegisterCopy] = {}
         self._barrier = Barrier(nodes)
-        self.transfer = SnapshotTransfer(nodes, packer, self._logs)
+        self.transfer = SnapshotTransfer(nodes, packer, self.logs)
         self._capture_s = 0.0
         """How long the last capture took."""
         self._counted_bytes = 0
@@ -134,7 +137,8 @@ class BackupCapture:
             self._log_copies[number].resume(stored)
         self._last_complete_s = self.nodes.now_s()
 
-    def _logs(self) -> Collection[LogCopy]:
+    def logs(self) -> Collection[LogCopy]:
+        """Return the copies of the log-replicated groups."""
         return self._log_copies.values()
 
     @property
@@ -162,6 +166,8 @@ class BackupCapture:
         ours = {at: each for at, each in greetings.items() if each.run == self.session}
         self.packer.format = max([self.packer.format, *(each.format for each in ours.values())])
         self.nodes.clock.follow([each.wall_ms for each in ours.values() if each.wall_ms], asked_s)
+        self._divergences |= {each.node: each.divergences for each in ours.values()}
+        self._avoid_wrong_replicas()
         self.is_check_wanted |= any(each.wants_check for each in ours.values())
         self.run_cancelled = not ours if greetings else self.run_cancelled
         self.wanted_s = self.wanted_s if self.run_cancelled else self.nodes.now_s()
@@ -169,6 +175,22 @@ class BackupCapture:
             newest = max(ours, key=lambda at: ours[at].version)
             self.nodes.check_login(newest, ours[newest].version)
         return ours
+
+    def divergences(self) -> list[tuple[str, Divergence, LogCopy]]:
+        """Return what the members have reported, each with the name of its keyspace and the group's copy."""
+        return [
+            (keyspace_of_group(self._groups[each.group].name), each, self._log_copies[each.group])
+            for node in self._addresses
+            for each in self._divergences.get(node, ())
+            if each.group in self._groups and each.group in self._log_copies
+        ]
+
+    def _avoid_wrong_replicas(self) -> None:
+        wrong: dict[int, set[str]] = defaultdict(set)
+        for _, found, _ in self.divergences():
+            wrong[found.group] |= {at for at, node in self._node_by_address.items() if node in found.wrong}
+        for number, log in self._log_copies.items():
+            log.avoid(wrong.get(number, ()))
 
     def _update_groups(self, greetings: Collection[Greeting]) -> None:
         """Take the node addresses and replication groups from the reply with the newest catalogue, and keep
@@ -216,6 +238,7 @@ class BackupCapture:
             self.last_error = f"no node is available ({nodes.last_error})"
             return nodes.now_s() > self._last_complete_s + PARTIAL_POINT_AFTER_S
         self._update_groups(present.values())
+        self._avoid_wrong_replicas()
         if len(present) < len(self._addresses) and nodes.now_s() < self._await_nodes_until_s:
             return False
         since_ms = nodes.wall_ms()
@@ -313,7 +336,7 @@ class BackupCapture:
         before, self._incarnations = self._incarnations, {(each.node, each.incarnation) for each in greetings}
         if self._log_copies and before.isdisjoint(self._incarnations):
             self._await_nodes_until_s = self.nodes.now_s() + CONNECT_WAIT_S
-            for log in self._logs():
+            for log in self.logs():
                 log.recheck_history()
 
     def _copy_changed_keys(self, present: dict[str, Greeting]) -> dict[int, tuple[int, ...]]:
@@ -340,9 +363,9 @@ class BackupCapture:
         the fetch was given up.
         """
         sampled, progress_s, self._fetched_bytes = 0, self.nodes.now_s(), 0
-        for log in self._logs():
+        for log in self.logs():
             sampled += sampled < MAX_DIGEST_SAMPLES and log.sample_digest()
-        while behind := [log for log in self._logs() if log.has_entries_to_fetch]:
+        while behind := [log for log in self.logs() if log.has_entries_to_fetch]:
             if self._fetched_bytes >= CATCH_UP_STEP_BYTES:
                 self.catch_up_bytes += self._fetched_bytes
                 self._fetched_bytes, self.last_error = 0, "the backup is catching up with the logs"
@@ -358,7 +381,7 @@ class BackupCapture:
                 break
             else:
                 self.nodes.sleep(COMMIT_POLL_PAUSE_S)
-        for log in self._logs():
+        for log in self.logs():
             log.on_fetch_timeout()
         self.catch_up_bytes = 0
         return True
@@ -438,7 +461,7 @@ class BackupCapture:
             size = run_together(self.nodes, [each.step() for each in scans[:MAX_CONCURRENT_GROUPS]])
             transfer.charge(size)
         transfer.fill()
-        is_pending = bool(scans) or any(log.snapshot_pending for log in self._logs())
+        is_pending = bool(scans) or any(log.snapshot_pending for log in self.logs())
         if is_pending and not size:
             self.nodes.sleep(COMMIT_POLL_PAUSE_S, lambda: transfer.received_bytes > self._counted_bytes)
         size += transfer.received_bytes - self._counted_bytes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from comity.backup.format import Base, Chunk, DigestSample, Entries, GroupManifest, Packer
@@ -105,6 +106,8 @@ class LogCopy:
         """The replicas that may have the next entries, best first."""
         self._replicas: list[str] = []
         """The addresses of the replicas whose logs are not behind this copy, followers first."""
+        self._wrong_replicas: Collection[str] = ()
+        """The addresses of the replicas whose state is known to be wrong. They supply only log entries."""
         self._highest_applied: Position = EMPTY_LOG_POSITION
         self._barrier_position: Position | None = None
         """Where the log ended when the backup last paused writes, or None if that is unknown."""
@@ -234,12 +237,14 @@ class LogCopy:
         has_new_entries = self.has_entries_to_fetch and self.position[1] < self.target_position[1]
         if not has_new_entries or self.nodes.now_s() < self._last_digest_s + SAMPLE_INTERVAL_S:
             return False
+        if (source := next((at for at in self.sources if at not in self._wrong_replicas), None)) is None:
+            return False
         self._last_digest_s = self.nodes.now_s()
-        self.nodes.send(self.sources[0], Sample(self.number), tuple[Position, bytes], self._on_digest)
+        self.nodes.send(source, Sample(self.number), tuple[Position, bytes], partial(self._on_digest, source))
         return True
 
-    def _on_digest(self, reply: Any) -> None:
-        if reply is not NO_REPLY:
+    def _on_digest(self, source: str, reply: Any) -> None:
+        if reply is not NO_REPLY and source not in self._wrong_replicas:
             self.packer.add(DigestSample(self.number, *reply), 0)
 
     def _restart_from_snapshot(self) -> None:
@@ -267,6 +272,21 @@ class LogCopy:
                 self.packer.start_pack(), self.position[1], dict([self.position])
             )
 
+    def restart_snapshot(self) -> None:
+        """Schedule a new snapshot, in place of any that is in progress."""
+        self.snapshot = None
+        self.request_snapshot()
+
+    def avoid(self, wrong_replicas: Collection[str]) -> None:
+        """Copy no state from the replicas at these addresses, until the next call."""
+        self._wrong_replicas = wrong_replicas
+        if self.snapshot is not None and self.snapshot.source in wrong_replicas:
+            self.restart_snapshot()
+
+    @property
+    def _snapshot_sources(self) -> list[str]:
+        return [at for at in self._replicas if at not in self._wrong_replicas]
+
     def _finish_snapshot(self) -> None:
         """Make a fully fetched snapshot the starting point of restores, once the copied log has reached its
         index.
@@ -282,7 +302,7 @@ class LogCopy:
     @property
     def snapshot_pending(self) -> bool:
         """Whether a snapshot is unfinished and there is a replica to fetch its next chunk from."""
-        return self.snapshot is not None and not self.snapshot.done and bool(self._replicas)
+        return self.snapshot is not None and not self.snapshot.done and bool(self._snapshot_sources)
 
     @property
     def has_open_snapshot(self) -> bool:
@@ -322,7 +342,7 @@ class LogCopy:
 
     def _read_at_cursor(self, renewal: SnapshotInProgress) -> ReadSnapshot:
         """Choose the replica, and return the request that begins or resumes the snapshot."""
-        replicas = self._replicas
+        replicas = self._snapshot_sources
         if not renewal.cursor and renewal.source not in replicas:
             renewal.source, renewal.stalled_since_s = replicas[0], 0.0
         elif renewal.stalled_since_s and renewal.retry_s >= renewal.stalled_since_s + STALL_TIMEOUT_S:

@@ -17,6 +17,7 @@ from comity.backup.resume import Continuation, find_continuation
 from comity.backup.run_writer import RunWriter
 from comity.backup.snapshot_schedule import SnapshotSchedule
 from comity.backup.spool import Spool
+from comity.backup.suspect_snapshots import SuspectSnapshots
 from comity.backup.verification_schedule import VerificationSchedule
 from comity.backup.watch import TargetWatch
 from comity.node.runtime.messages.backup import Progress
@@ -40,6 +41,8 @@ VERIFICATION_FILE = "test-restores.json"
 """The file in the spool directory that keeps the schedule of test restores."""
 COST_FILE = "restore-cost.json"
 """The file in the spool directory that keeps what the snapshot schedule has counted."""
+SUSPECT_FILE = "suspect-snapshots.json"
+"""The file in the spool directory that keeps what was done about diverged replicas."""
 MAX_TEXT_LENGTH = 1000
 """The length at which the URL and the messages in a status report are cut."""
 
@@ -102,6 +105,7 @@ class Service:
             nodes.wall_ms,
             self._runtime.files,
         )
+        self._suspects = SuspectSnapshots(spool.path / SUSPECT_FILE, self._runtime.files, plan.keep_s, report)
         self._check_now, self._ended = self._runtime.event(), self._runtime.event()
 
     def _begin_run(self, run: str, min_position: int = 0) -> None:
@@ -146,11 +150,12 @@ class Service:
         if damage := watch.damage(spool.newest_point):
             newest_ms = 0
         trouble = spool.last_error or watch.trouble or damage or taker.last_error
+        now_ms = self.nodes.wall_ms()
         return Progress(
             target=spool.archive.url[:MAX_TEXT_LENGTH],
             process=self._runtime.process_name(),
             newest_ms=newest_ms,
-            age_ms=abs(self.nodes.wall_ms() - newest_ms),  # A point from the future is not a current one.
+            age_ms=abs(now_ms - newest_ms),  # A point from the future is not a current one.
             waiting_bytes=spool.pending_bytes,
             trouble=(full + trouble)[:MAX_TEXT_LENGTH],
             warning=taker.warning[:MAX_TEXT_LENGTH],
@@ -165,6 +170,7 @@ class Service:
             cleanup_error=self._cleanup_error[:MAX_TEXT_LENGTH],
             login_error=self.nodes.login_error[:MAX_TEXT_LENGTH],
             disk_machine=self._disk_machine,
+            suspect_points=self._suspects.warning(now_ms)[:MAX_TEXT_LENGTH],
         )
 
     def _newest_ms(self) -> int:
@@ -302,10 +308,11 @@ class Service:
             spool.close()
 
     def request_due_snapshots(self) -> None:
-        """Schedule the periodic snapshots if they are due, and those that replace lost objects."""
+        """Schedule the periodic snapshots if they are due, and those that replace lost or suspect ones."""
         if self._snapshots.take_if_due(self._runtime.now_s(), changed=self.packer.needs_snapshot):
             self.capture.request_snapshots()
         self.capture.replace_segments(self._watch.last_lost_number)
+        self._suspects.replace(self.capture)
 
     def check_target(self) -> None:
         """Check that the target still has the objects of the newest recovery point."""

@@ -240,6 +240,8 @@ def stop(url: Url = "") -> None:
     typer.echo(f"stopped; {newest}")
     if progress.recent_loss:
         typer.echo(f"warning: older recovery points may be lost: {progress.recent_loss}", err=True)
+    if progress.suspect_points:
+        typer.echo(f"warning: {progress.suspect_points}", err=True)
     if shortfall := describe_shortfall(progress, is_complete=whole):
         fail(
             "backup stop",
@@ -318,6 +320,7 @@ def status(
             "problem": "" if progress.trouble == progress.damage else progress.trouble,
             "warning": progress.warning,
             "lost": progress.recent_loss,
+            "suspect": progress.suspect_points,
             "cleanup": progress.cleanup_error and f"FAILED: {progress.cleanup_error}",
             "login": progress.login_error and f"FAILED: {progress.login_error}",
         }

@@ -224,7 +224,8 @@ class Components:
         self._build_groups(engine, limits, seed, hooks)
         self._build_executors(upcalls)
         self._build_transactions(upcalls)
-        self._build_control_and_status(seed, hooks)
+        self._build_control(seed, hooks)
+        self._build_status(hooks)
         self._build_commands(upcalls, hooks.process)
         self._build_input()
 
@@ -422,7 +423,7 @@ class Components:
         )
         self.multi, self.watches = MultiQueue(*common, order, execs), WatchCommands(*stage)
 
-    def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
+    def _build_control(self, seed: int, hooks: DriverHooks) -> None:
         context, config, control, peers = self.context, self.config, self.metadata_group, self.peers
         self.reconciler = CatalogueReconciler(
             context,
@@ -449,6 +450,9 @@ class Components:
         )
         self.stalls = DiskStalls(context, self.jobs, peers, self.audit, hooks.data_path)
         self.repairs = Repairs(self.reconciler, hooks.repair, self.scrubber)
+
+    def _build_status(self, hooks: DriverHooks) -> None:
+        context, config, control, peers = self.context, self.config, self.metadata_group, self.peers
         integrity = IntegrityReport(context, self.router, self.scrubber.status, self.repairs.status)
         self.readiness = Readiness(
             context, config, self.router, peers, self.access, self.clients, self.reconciler, self.stalls
@@ -473,7 +477,15 @@ class Components:
         self.health, self.status = local.health, local.status
         unavailable = AvailabilityAlert(context, self.readiness)
         self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
-        self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers, hooks.expects_backup)
+        self.backup = BackupCommands(
+            *self._common_arguments,
+            control,
+            self.jobs,
+            peers,
+            hooks.expects_backup,
+            self.scrubber.divergences,
+            self.repairs.has_wrong_data,
+        )
         self.exports = Exports(context, self.backup, hooks.export_launcher)
         self.cluster_status = ClusterStatus(
             context,

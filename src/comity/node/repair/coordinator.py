@@ -100,9 +100,13 @@ class Repairs:
         )
         return f"repairing its data: {self._order.reason}{waiting}"
 
+    def has_wrong_data(self, number: int) -> bool:
+        """Return whether a group's local data is known to be wrong, even where it can be read."""
+        return self._order is not None and number in self._order.groups
+
     def _is_withheld(self, number: int) -> bool:
         """Return whether no peer gets a group, because its data is wrong or a charter restricts it."""
-        if self._order is not None and number in self._order.groups:
+        if self.has_wrong_data(number):
             return True
         return any(each.number == number and not each.is_restorable for each in self._configured_groups)
 

@@ -2,4 +2,5 @@
 
 `files` verifies the checksums of this node's files. `comparison` has the replicas of a log-replicated group
 compute `digests` at one log index, and compares them. `scrubber` decides when, and `pacer` how fast.
+`divergences` remembers the differences for the backup.
 """

@@ -18,6 +18,7 @@ from comity.node.runtime.messages.scrub import (
     Damage,
     DigestQuery,
     DigestReport,
+    Divergence,
     ScrubRequest,
     ScrubStatus,
     ShardScrub,
@@ -26,6 +27,7 @@ from comity.node.runtime.messages.scrub import (
 from comity.node.runtime.timers import TimerId
 from comity.node.scrub.comparison import Comparison
 from comity.node.scrub.digests import Digests
+from comity.node.scrub.divergences import Divergences
 from comity.node.scrub.files import FileProgress, FileVerifier, StoredFiles
 from comity.node.scrub.pacer import JOB_KIND, Pacer
 from comity.observe.deadline import ProgressDeadline
@@ -76,6 +78,9 @@ class Scrubber:
             self._progress = msgspec.msgpack.decode(self._saved, type=Progress)
         except (msgspec.DecodeError, UnicodeDecodeError):
             self._progress = Progress()
+        self._divergences = Divergences()
+        for group, verdict in self._progress.verdicts.items():
+            self._divergences.note(group, verdict, None, self._progress.agreed_ms.get(group, 0))
         self._pacer = pacer = Pacer(jobs)
         self._verifier = FileVerifier(
             jobs, pacer, self._files, self._progress.files, self._report_damage, self._on_pass_ended
@@ -152,6 +157,10 @@ class Scrubber:
             tuple(shards),
             self._is_extended,
         )
+
+    def divergences(self) -> tuple[Divergence, ...]:
+        """Return the latest divergence of each local group that has had one, even if it is repaired."""
+        return self._divergences.of(self._jobs.replicas)
 
     # -- the schedule
 
@@ -368,7 +377,8 @@ class Scrubber:
             reading = None
         if reading is not None:
             self._digests.end(group)
-        self._progress.verdicts[group] = verdict
+        previous, self._progress.verdicts[group] = self._progress.verdicts.get(group), verdict
+        self._divergences.note(group, verdict, previous, self._progress.agreed_ms.get(group, 0))
         self._requested_ns.pop(group, None)
         self._wake()
         if verdict.outcome == "agreed":

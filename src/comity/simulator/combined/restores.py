@@ -31,6 +31,7 @@ from comity.simulator.backups.machine import SimulatedRuntime
 from comity.simulator.backups.site import BackupSite
 from comity.simulator.combined.clients import FAR_EXPIRY_MS, address_of, type_of
 from comity.simulator.combined.history import Call, History, Key, State
+from comity.simulator.combined.wrong_values import WrongValues
 from comity.simulator.errors import ViolationFound
 from comity.simulator.faults.damaged_state import PLANTED_KEY
 from comity.simulator.faults.wrong_clocks import PROBE_KEY
@@ -47,7 +48,7 @@ def _contents(image: Image) -> Iterator[tuple[Key, bytes]]:
         database = databases.database_of(image.catalogue, keyspace)
         for _, key, cell in image.cells(keyspace):
             name, (content, kind, expires_ms) = key.decode(), freeze(cell)
-            if name in (PROBE_KEY, PLANTED_KEY.decode()):  # A snapshot may read it before the next scrub.
+            if name in (PROBE_KEY, PLANTED_KEY.decode()):  # `WrongValues` judges the latter.
                 continue
             if type_of(name) != "p" and expires_ms != (FAR_EXPIRY_MS if type_of(name) == "v" else 0):
                 raise ViolationFound("backup", f"{name} is restored with the expiry time {expires_ms}")
@@ -72,6 +73,7 @@ class RestoreChecks:
     def __init__(self, site: BackupSite, history: History) -> None:
         self._site, self._history = site, history
         self.counts: Counter[str] = Counter()
+        self.wrong_values = WrongValues(site)
         self._restored: dict[PackName, tuple[Image, RestorePoint, State]] = {}
         self._newest_in: dict[PackName, Version] = {}
         self._judged: set[tuple[PackName, Window]] = set()
@@ -155,6 +157,7 @@ class RestoreChecks:
             return
         self._judged.add((name, window))
         image, point, state = self._restored[name]
+        self.wrong_values.check(name, image, point, window.from_ns)
         stale = _stale_keyspaces(image, point)
 
         def is_covered(write: Call, _: Key) -> bool:

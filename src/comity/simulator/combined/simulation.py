@@ -94,6 +94,8 @@ class CombinedSimulation(Simulation):
         if problem := self.history.mismatch(state, Window(began_ns, self.world.now_ns)):
             raise ViolationFound("writes", f"the cluster {problem}")
         self._operator.wait_while(partial(self._backup_blocker, began_ns), STEP_NS)
+        if self._restores.wrong_values.await_replacement():
+            self._operator.wait_while(partial(self._backup_blocker, self.world.now_ns), STEP_NS)
         self.site.check_leftovers()
 
     def _backup_blocker(self, since_ns: int) -> str | None:

@@ -61,6 +61,18 @@ COLLECTION_ENTRIES_PER_RECORD = 4
 """Entries per storage record of a collection. Small, so that a few elements already span several records."""
 
 
+def _limits_of(case: Case) -> StoreLimits:
+    remembered = case.settings.remembered or ReplicatedLimits().clients
+    small = {
+        "node_entries": COLLECTION_ENTRIES_PER_RECORD,
+        **case.settings.thresholds_of(ReplicatedLimits),
+    }
+    return StoreLimits(
+        replicated=ReplicatedLimits(clients=remembered, **small),
+        **case.settings.thresholds_of(StoreLimits),
+    )
+
+
 class Environment(ABC):
     """The state and services shared by all processes of one simulation."""
 
@@ -71,15 +83,7 @@ class Environment(ABC):
         """The simulation profile of the keyspace under test."""
         if self.trial.source:
             self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
-        remembered = case.settings.remembered or ReplicatedLimits().clients
-        small = {
-            "node_entries": COLLECTION_ENTRIES_PER_RECORD,
-            **case.settings.thresholds_of(ReplicatedLimits),
-        }
-        self.limits = StoreLimits(
-            replicated=ReplicatedLimits(clients=remembered, **small),
-            **case.settings.thresholds_of(StoreLimits),
-        )
+        self.limits = _limits_of(case)
         self.members = tuple(
             Member(node, f"node{node}:1", f"node{node}:2") for node in range(1, case.nodes + 1)
         )
@@ -101,6 +105,8 @@ class Environment(ABC):
         self.network.check_sampled_frame = _check_round_trip
         self.events: list[tuple[int, int, str]] = []
         """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
+        self.found_wrong_ns: dict[str, int] = {}
+        """When a replica of each group last learned that it differs from the majority."""
         self.changed_groups: dict[int, str] = {}
         """The names of the groups in which a fault has changed a replica's data, by their numbers."""
         self.damaged_nodes: set[int] = set()
@@ -162,7 +168,9 @@ class Environment(ABC):
             if fields["group"] not in self.changed_groups.values():
                 raise ViolationFound("scrub", f"{event}: {fields}")
             # A snapshot may have carried the changed data to another replica.
-            self.damaged_nodes.update(cast("list[int]", fields["differing"]))
+            self.damaged_nodes.update(differing := cast("list[int]", fields["differing"]))
+            if fields["outcome"] == "diverged" and node in differing:
+                self.found_wrong_ns[str(fields["group"])] = self.world.now_ns
         if event == "repair needed" or (event == "scrub found damage" and fields["kind"] == "shard"):
             self.check_damage_was_injected(node, f"{event}: {fields}")
         if event == "keyspace has no leader" and fields.get("planned"):

@@ -30,6 +30,7 @@ from comity.node.runtime.messages.backup import (
     Group,
     Progress,
 )
+from comity.node.runtime.messages.scrub import Divergence
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
@@ -48,6 +49,7 @@ MAX_EXPORTS = 8
 """The number of exports that may read from a node at the same time."""
 EXPORT_IDLE_NS = 60 * SECOND_NS
 """The session of an export is closed after this long without a request."""
+_STATE_READS = backup_messages.ReadSnapshot, backup_messages.ContinueSnapshot, backup_messages.Sample
 
 
 def _release_of(version: str) -> list[int]:
@@ -78,6 +80,9 @@ class BackupCommands(Commands):
     peers: Peers
     is_expected: Callable[[], bool] = bool
     """Returns whether the deployment should have a backup."""
+    divergences: Callable[[], tuple[Divergence, ...]] = tuple
+    has_wrong_data: Callable[[int], bool] = lambda _: False
+    """Returns whether the local replica of a group awaits a repair of its data."""
 
     def __post_init__(self) -> None:
         self.declare(
@@ -234,6 +239,8 @@ class BackupCommands(Commands):
             if session is self._backup_session:
                 self._on_point_stored(request)
             return True
+        if isinstance(request, _STATE_READS) and self.has_wrong_data(request.group):
+            raise CommandError(b"ERR this node's replica of that shard must be repaired first")
         return session.handle(request, defer)
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
@@ -308,6 +315,7 @@ class BackupCommands(Commands):
             tuple(log.number for log in self.router.log_replicas() if log.is_leader),
             wants_check,
             0 if context.clock_unchecked else context.wall_ms,
+            self.divergences(),
         )
 
     def describe_groups(self) -> dict[int, Group]:

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from comity.formats.versions import WITH_ENGINES
+from comity.node.runtime.messages.scrub import Divergence
 from comity.replica import Committed
 from comity.store.payloads.batches import Natural
 
@@ -87,6 +88,8 @@ class Progress(msgspec.Struct, frozen=True):
     """Why the nodes reject new connections of the process. Releases before 0.6 omit and ignore it."""
     disk_machine: Text = msgspec.field(name="disk_machine", default="")
     """The machine whose own disk has the target, if any. Releases before 0.8 omit and ignore it."""
+    suspect_points: Text = msgspec.field(name="suspect_points", default="")
+    """Which recovery points may have copied a wrong replica. Releases before 0.8 omit and ignore it."""
 
     @property
     def pid(self) -> int | None:
@@ -162,6 +165,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """Whether the node has received `CHECK_TARGET` since its last response."""
     wall_ms: int = 0
     """The node's corrected Unix time, or 0 until it has checked its clock. Releases before 0.7 omit it."""
+    divergences: tuple[Divergence, ...] = ()
+    """What scrubs have found in this node's groups. Releases before 0.8 omit and ignore it."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):

@@ -38,6 +38,18 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     """The voters that have sent no digest."""
 
 
+class Divergence(msgspec.Struct, frozen=True, array_like=True):
+    """Tells a backup that some replica of a group has had wrong data."""
+
+    group: int
+    marker: int
+    """The ID of the comparison that established it."""
+    agreed_ms: int
+    """When all replicas last agreed before it, in Unix milliseconds, or 0."""
+    wrong: tuple[int, ...]
+    """The nodes that have differed from a majority, and have not agreed with one since."""
+
+
 class DigestQuery(msgspec.Struct, frozen=True, array_like=True):
     """Invites a replica to a comparison, and asks how far it is. It is repeated until the verdict."""
 
