@@ -4,9 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from comity.node.clients.rate_limits import RateLimiter
+from comity.node.groups.external.draft import Draft
+from comity.node.groups.idempotency import ProxyRequestIds
 from comity.replica import SnapshotRead
+from comity.simulator.campaign import Plan
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.leftovers import aftermath
+from comity.simulator.settings import Settings
+from comity.store.sessions.receipts import Receipts
 from comity.units import SECOND_NS
 
 SHORT_SEED, LONG_SEED = 0, aftermath.LONG_EVERY_SEEDS - 1
@@ -82,3 +87,33 @@ def test_idle_shard_closes_a_snapshot_that_nobody_reads():
 
     assert run_case(replace(quiet_case(LONG_SEED), duration_ms=2500), attach).violation is None
     assert opened == [1]
+
+
+def sending_requests_with_ids(count, key="once"):
+    def attach(simulation):
+        send = simulation.cluster.processes[2].send_command
+        for sequence in range(1, count + 1):
+            simulation.world.at(SECOND_NS, send, "CLIENT", "ONCE", "me", str(sequence), "SET", key, "v")
+
+    return attach
+
+
+def test_replies_beyond_the_window_of_a_request_id_are_found(monkeypatch):
+    case, add = replace(quiet_case(SHORT_SEED), duration_ms=1000), Receipts.add
+    assert run_case(case, sending_requests_with_ids(70)).violation is None
+    monkeypatch.setattr(Receipts, "add", lambda self, new, window, size: add(self, new, window + 1, size))
+    assert "keeps old replies" in run_case(case, sending_requests_with_ids(70)).violation.detail
+
+
+def test_channel_that_a_proxy_does_not_free_is_found(monkeypatch):
+    monkeypatch.setattr(ProxyRequestIds, "free_channel", lambda *_: None)
+    monkeypatch.setattr(aftermath, "PATIENCE_NS", 3 * SECOND_NS)
+    assert "keeps abandoned tickets" in run_case(Plan().bystander_case(23)).violation.detail
+
+
+def test_request_id_that_a_backend_keeps_for_two_days_is_found(monkeypatch):
+    case, keep = case_of(LONG_SEED, nodes=3, duration_ms=1500, protocol="engine", per_second=5), Draft._keep
+    case, attach = replace(case, faults=(), settings=Settings()), sending_requests_with_ids(1, "t:once")
+    assert run_case(case, attach).violation is None
+    monkeypatch.setattr(Draft, "_keep", lambda self, place, data, ms: keep(self, place, data, 2 * ms))
+    assert "keeps sessions in a backend" in run_case(case, attach).violation.detail

@@ -19,7 +19,7 @@ from comity.node.runtime.timers import TimerId
 from comity.node.search.aggregate_commands import AggregateCommands
 from comity.protocols.paxos import PaxosCore
 from comity.replica import NEVER
-from comity.simulator.leftovers import stored
+from comity.simulator.leftovers import sessions, stored
 from comity.simulator.leftovers.stored import host_of
 from comity.simulator.runtime.process import Process
 
@@ -29,6 +29,8 @@ MINUTES_S = 6 * 60
 """This covers every retention of up to five minutes."""
 HOURS_S = 3 * 3600
 """This covers every retention of up to two hours."""
+DAY_S = 25 * 3600
+"""This covers every retention of up to a day."""
 
 Find = Callable[[Process], Iterable[object]]
 
@@ -151,6 +153,11 @@ KINDS = (
     Kind("timers", MINUTES_S, _timers(
         "SLICED_COMMANDS BLOCKED_CLIENTS WAITS CLIENT_QUERIES PARKED_CLIENTS LATE_REQUESTS INPUT_ROOM "
         "OUTPUT_ROOM PROXIED_REQUESTS LONG_SCRIPTS FEED_READERS SEARCHES WRITE_DRAIN")),
+    # Request IDs and tickets
+    Kind("old replies of request IDs", REQUEST_S, sessions.old_replies),
+    Kind("sessions in a backend", DAY_S, stored.client_rows),
+    Kind("replaced tickets", REQUEST_S, sessions.replaced_tickets),
+    Kind("abandoned tickets", MINUTES_S, sessions.abandoned_tickets),
     # Transactions
     Kind("locks", REQUEST_S, _logs(
         "machine.context.txns.votes machine.context.txns._writers machine.context.txns._readers")),

@@ -177,6 +177,11 @@ def migration_marks(process: Process) -> list[bytes]:
     return [row.place for row in _backend_rows(process) if start <= row.place < end]
 
 
+def client_rows(process: Process) -> list[bytes]:
+    """Return the backend's rows of request IDs, whatever expiry time they have."""
+    return [row.place for row in _backend_rows(process) if row.place.startswith(backend_layout.CLIENTS)]
+
+
 def expired_rows(process: Process) -> list[bytes]:
     """Return the backend's overdue rows of keys, watches and clients."""
     areas, overdue_ms = (VALUES, backend_layout.WATCHES, backend_layout.CLIENTS), _overdue_ms(process)
