@@ -80,7 +80,7 @@ def test_default_seeds_include_every_theme() -> None:
 
 def test_violation_under_load_leads_to_the_load_case() -> None:
     violation = Violation(kind="election", detail="", is_load=True)
-    assert Plan(load="also").failing_case(3, violation) == load_case(3)
+    assert Plan(load="also").failing_case(3, violation) == replace(load_case(3), is_strict=True)
 
 
 def test_choice_of_no_faults_removes_the_crash() -> None:
