@@ -1,7 +1,7 @@
 """Requests that differ in one respect do not affect each other, and default seeds notice if they do."""
 
 import pytest
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from comity.simulator.campaign import Plan
 from comity.simulator.coverage import catching_seeds
@@ -45,4 +45,4 @@ def test_mixed_databases_shrink_to_one_pair_that_replays_exactly(default_plan):
     (pair,) = shrunk.case.lookalikes
     assert {side.database for side in pair.sides} == {0, 1}
     assert run_case(decode_case(encode_case(shrunk.case))).trace_hash == shrunk.trace_hash
-    assert default_plan.failing_case(seed, shrunk.violation) == lookalike_case(seed)
+    assert default_plan.failing_case(seed, shrunk.violation) == replace(lookalike_case(seed), is_strict=True)
