@@ -57,7 +57,8 @@ def test_recorded_timing_reproduces_history_exactly() -> None:
     rough = replace(case.settings, loss=0.1, duplicate=0.1, reorder=0.1)
     crash = Fault(at_ms=200, kind="crash", nodes=(2,), duration_ms=100)
     ran = run_recording_timing(replace(case, settings=rough, faults=(crash,)))
-    assert ran.world.trace_hash() == run_case(ran.case).trace_hash, "recording must not change the run"
+    run_case(ran.case, (plain := []).append)
+    assert ran.world.trace_hash() == plain[0].world.trace_hash(), "recording must not change the run"
     written = decode_case(encode_case(with_recorded_timing(ran)))
     assert {"loss", "duplicate", "reorder", "turn", "sync", "dial"} <= {each.kind for each in written.delays}
     seen = ran.cluster.history().operations
