@@ -34,6 +34,8 @@ UNEXPLAINED = "unexplained"
 """The kind of violation."""
 NOTICE_NS = 50 * MILLISECOND_NS
 """A node may log a cause, such as a handover, this much later than another node shows its effect."""
+LOST_HEIR_NS = 1_000 * MILLISECOND_NS
+"""How long the election may take that follows a failed handover."""
 UNPAIRED_NS = 5_000 * MILLISECOND_NS
 """How long ago an unknown request may have been sent."""
 
@@ -105,7 +107,9 @@ class Watch:
             return True
         near = [each for each in episodes if each.cause in symptom.on_the_way]
         # Any node may be the heir of a leader, or the proxy of a node without a replica.
-        needs_any_node = any(each.cause is Cause.HANDOVER for each in episodes) or any(
+        # If the heir fails, the group is without a leader for longer than a handover takes.
+        earlier = self.sources.timeline.during(finding.from_ns - LOST_HEIR_NS, finding.to_ns + NOTICE_NS)
+        needs_any_node = any(each.cause is Cause.HANDOVER for each in earlier) or any(
             finding.node not in group for group in finding.groups
         )
         return bool(near) and (needs_any_node or not can_avoid(near, finding.needed, finding.groups))
