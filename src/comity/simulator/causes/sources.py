@@ -9,7 +9,7 @@ from comity.keyspaces.migrations import CLEARING
 from comity.simulator.causes.conversation import Request
 from comity.simulator.causes.timeline import Cause, Episode, Timeline
 from comity.simulator.runtime.cluster import Cluster
-from comity.simulator.runtime.network import Link
+from comity.simulator.runtime.network import LINK_TIMEOUT_NS, Link
 from comity.simulator.settings import Fault, Hardware
 from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
@@ -97,7 +97,7 @@ class Sources:
         is_far = any(each > FAR_US for row in settings.latencies_us for each in row)
         self.timeline.update(Cause.OTHER, (), is_far or bool(settings.speeds))
         after(cluster, "record_event", self._on_event)
-        after(cluster, "process_died", lambda node: self.timeline.update(Cause.DOWN, (node,), True))
+        after(cluster, "process_died", self._on_died)
         after(self._network, "cut", self._check_link)
         after(self._network, "reconnect", self._check_link)
         after(self._network, "heal", self.check_links)
@@ -178,6 +178,13 @@ class Sources:
                 for each in (delay.from_ms, max(delay.to_ms, delay.until_ms))
             )
             self.timeline.episodes.append(Episode(Cause.SLOW, (delay.node,), from_ns, to_ns))
+
+    def _on_died(self, node: int) -> None:
+        self.timeline.update(Cause.DOWN, (node,), True)
+        # Behind a cut, a peer gets no reset, and sends into its dead connection until that times out.
+        for pair in sorted(self._cut_links):
+            if node in pair:
+                self.timeline.add(Cause.LINK, pair, LINK_TIMEOUT_NS)
 
     def _on_event(self, node: int, what: str) -> None:
         if what in ("boot", "stop"):
