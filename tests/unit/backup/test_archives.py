@@ -36,13 +36,14 @@ def three_recovery_points(key: bytes) -> tuple[BackupHarness, list[PackName]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [b"", KEY], ids=["plain", "encrypted"])
-def test_any_flipped_byte_raises_an_error_that_names_the_segment(monkeypatch, key: bytes) -> None:
+@pytest.mark.parametrize("count", [250, pytest.param(1000, marks=pytest.mark.soak)])
+def test_any_flipped_byte_raises_an_error_that_names_the_segment(monkeypatch, key: bytes, count: int) -> None:
     monkeypatch.setattr("comity.backup.replay.scaled_cache_bytes", cache(scaled_cache_bytes))  # Reads /proc.
     backup, names = three_recovery_points(key)
     objects, rng = backup.shelf.objects, random.Random(1)
     expected = image_contents(backup.image(names[-1]))
     positions = [(name, at) for name, data in objects.items() for at in range(len(data))]
-    for name, at in rng.sample(positions, 1000):
+    for name, at in rng.sample(positions, count):
         original = objects[name]
         objects[name] = original[:at] + bytes([original[at] ^ rng.randint(1, 255)]) + original[at + 1 :]
         with pytest.raises(DamageError, match=re.escape(f"{name} is corrupt")):
