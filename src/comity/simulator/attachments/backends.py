@@ -21,9 +21,9 @@ class RoutingLink(BackendLink):
         self._backends = backends
         self.disturb(list(FAULT_MODES), self.stream.pick((0.02, 0.05, 0.1)))
 
-    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
+    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool, mode: str = "") -> None:
         engine = self._backends[call.url]
-        super().send(call._replace(call=lambda _: call.call(engine)), deliver, faulty=faulty)
+        super().send(call._replace(call=lambda _: call.call(engine)), deliver, faulty=faulty, mode=mode)
 
 
 def dump(engine: SimulatedEngine) -> SimulatedEngine:

@@ -96,7 +96,7 @@ class ProcessLink(BackendLink):
         self.is_cut = False
         self._watch: dict[str, int] = {}
 
-    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool) -> None:
+    def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool, mode: str = "") -> None:
         watch = self._watch
 
         def run(engine: Engine) -> object:
@@ -110,4 +110,4 @@ class ProcessLink(BackendLink):
         if self.is_cut:
             self.world.after(MILLISECOND_NS, deliver, failed, Unavailable("connection refused"))
         else:
-            super().send(call._replace(call=run, failed=failed), deliver, faulty=faulty)
+            super().send(call._replace(call=run, failed=failed), deliver, faulty=faulty, mode=mode)
