@@ -170,6 +170,17 @@ def test_multi_seed_run_reports_violation_of_shrunk_reproducer(
     assert before["violation"]["detail"] not in output
 
 
+@pytest.mark.slow
+def test_manuals_example_of_failing_seed_fails(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(Path(__file__).parents[3])
+    page = Path("docs/verifying/simulator.md").read_text()
+    words = page.partition("For example, run\n`comity simulate ")[2].partition("`")[0].split()
+    assert words
+    assert "VIOLATION of linearizability" in run(capsys, *words, "--no-shrink", "--out", str(tmp_path))[1]
+
+
 def test_oversized_schedule_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert "a schedule may have at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
 
