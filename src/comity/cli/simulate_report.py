@@ -340,7 +340,7 @@ class Simulations:
     def print_result(self, case: Case, result: Result, wall_ns: int, code: int) -> None:
         settings = case.settings
         bug = f", with mutant {case.mutant}" if case.mutant else ""
-        self.console.print(f"{case.protocol}, seed {case.seed}, {case.nodes} nodes{bug}")
+        self.console.print(f"{case.protocol}, seed {case.seed}, {pluralize(case.nodes, 'node')}{bug}")
         if case.liars:
             self.console.print(
                 f"  Byzantine nodes: {', '.join(map(str, case.liars))} ({', '.join(case.lies)})"

@@ -45,17 +45,37 @@ def read(reference: str) -> str:
     return sections[anchor]
 
 
+def matching_sections(words: str) -> list[str]:
+    """Return the sections that contain all words in any case, as `PAGE#SECTION`.
+
+    Those with the most words in their names come first, and then those that repeat the words most often.
+    """
+    wanted, found = words.lower().split(), []
+    for name, file in pages().items():
+        for anchor, text in _sections(file.read_text(encoding="utf-8"), with_subsections=False).items():
+            reference = f"{name}#{anchor}"
+            counts = [f"{reference} {text}".lower().count(word) for word in wanted]
+            if counts and all(counts):
+                found.append((-sum(word in reference for word in wanted), -min(counts), reference))
+    if not found:
+        raise CommandError(f"no section contains {words!r}; try fewer words", 1)
+    return [reference for _, _, reference in sorted(found)]
+
+
 def title(file: Path) -> str:
     """Return the first heading of a page."""
     return file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
-def _sections(text: str) -> dict[str, str]:
-    """Return each section with its subsections, by the anchor that links use."""
+def _sections(text: str, with_subsections: bool = True) -> dict[str, str]:
+    """Return each section by the anchor that links use."""
     headings = [each for each in _FENCE_OR_HEADING.finditer(text) if each[1]]
     sections: dict[str, str] = {}
     for at, heading in enumerate(headings):
-        end = next((each.start() for each in headings[at + 1 :] if len(each[1]) <= len(heading[1])), None)
+        ends = (
+            each for each in headings[at + 1 :] if not with_subsections or len(each[1]) <= len(heading[1])
+        )
+        end = next((each.start() for each in ends), None)
         anchor = re.sub(r"[^\w\- ]", "", heading[2]).lower().replace(" ", "-")
         sections.setdefault(anchor, text[heading.start() : end])
     return sections

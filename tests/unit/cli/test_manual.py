@@ -94,3 +94,27 @@ def test_section_of_an_installed_page_includes_its_subsections_and_code(
 
 def test_folder_stands_for_its_overview() -> None:
     assert manual.read("library").startswith("# The library")
+
+
+def test_search_lists_readable_sections_with_the_best_named_first(capsys: pytest.CaptureFixture[str]) -> None:
+    code, out, _ = run_cli(capsys, "manual", "--search", "Sizing DISK restore")
+    found = out.split()
+    assert (code, found[0]) == (0, "operating/sizing#disk-space-for-a-restore")
+    assert "operating/sizing#sizing" not in found  # Only its subsections have all words.
+    assert all("restore" in (each + manual.read(each)).lower() for each in found)
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code", "advice"),
+    [
+        (["--search", "disk (xyzzy"], 1, "fewer words"),
+        (["--search", " "], 1, "no section"),
+        (["tls", "--search", "disk"], 2, "not both"),
+    ],
+)
+def test_search_that_cannot_answer_says_why(
+    capsys: pytest.CaptureFixture[str], words: list[str], exit_code: int, advice: str
+) -> None:
+    code, out, err = run_cli(capsys, "manual", *words)
+    assert (code, out) == (exit_code, "")
+    assert advice in err
