@@ -79,7 +79,11 @@ def choose(datasets: Sequence[Dataset], request: Request) -> Choice:
             "the slots of these rows do not add up to one keyspace; give the ID of each of its shards, as "
             f"ID:FIRST-SLOT if they differ in size; {SEE_LIST}"
         )
-    if not described and not is_certain:
+    if omitted := [
+        shard.name for each in described.values() for shard in each.shards if shard.name not in starts
+    ]:
+        raise KeyspaceError(f"the rows {omitted[0]} are another shard of this keyspace; add their ID")
+    if not is_certain and not all(shard.description for shard in shards):
         _check_none_omitted(datasets, shards, request)
     owner = next(iter(described.values()), owners[0])
     return Choice(owner.id, dict(sorted(zip(ranges, shards, strict=True))), owner.unused)
@@ -128,19 +132,27 @@ def _check_shard(owner: Dataset, shard: Namespace, request: Request) -> None:
 
 
 def _check_none_omitted(datasets: Sequence[Dataset], shards: Sequence[Namespace], request: Request) -> None:
-    """Refuse undescribed shards if the keys of another one would fit between or beside theirs."""
-    prefix, chosen = key_prefix(request.keyspace), [_span(each) for each in shards if each.keys]
-    for other in [each.shards[0] for each in datasets if each.has_keys and not each.shards[0].description]:
-        first, last = _span(other)
-        is_apart = all(last < start or end < first for start, end in chosen)
-        if is_apart and all(key.startswith(prefix) for key in other.keys):
+    """Refuse undescribed shards if another one, or a dataset that lacks some, would fit beside them."""
+    prefix, chosen = (
+        key_prefix(request.keyspace),
+        [_span(each) for each in shards if each.keys or each.description],
+    )
+    for other in datasets:
+        if not other.has_keys or (other.shards[0].description and other.state != INCOMPLETE):
+            continue
+        is_apart = all(
+            last < start or end < first for first, last in map(_span, other.shards) for start, end in chosen
+        )
+        if is_apart and all(key.startswith(prefix) for each in other.shards for key in each.keys):
             raise KeyspaceError(
-                f"the rows {other.name} may be another shard of this keyspace; add their ID, or else use "
+                f"the rows {other.shards[0].name} may be another shard of this keyspace; add their ID, or else use "
                 "FORCE and give each shard as ID:FIRST-SLOT, such as ID:0 for the only one"
             )
 
 
 def _span(shard: Namespace) -> tuple[int, int]:
+    if shard.description is not None:
+        return shard.description.slots
     return min(map(slot_of, shard.keys)), max(map(slot_of, shard.keys))
 
 

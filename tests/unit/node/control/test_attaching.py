@@ -331,6 +331,19 @@ def test_every_incomplete_choice_of_released_shards_is_refused(backend, more_key
             choose(listed, Request("far", 0, some, force=True))
 
 
+@pytest.mark.parametrize("lost", [*combinations(range(3), 1), *combinations(range(3), 2)])
+def test_shards_that_lost_their_descriptions_are_not_attached_without_the_others(backend, lost):
+    filled(backend, 3)
+    names = [each.name for each in survey(backend)[0].shards]
+    for at in lost:
+        del backend.rows[names[at]][DESCRIPTION]
+    found = survey(backend)
+    assert len(choose(found, Request("far", 0, names)).shards) == 3
+    for some in (*combinations(names, 1), *combinations(names, 2)):
+        with pytest.raises(KeyspaceError, match=r"do not add up|another shard|lack a shard"):
+            choose(found, Request("far", 0, some, force=True))
+
+
 @pytest.mark.parametrize("name", ["far", ":db1"])
 def test_mistaken_choice_of_released_rows_can_be_corrected(backend, name):
     filled(backend, 2, formats=Formats(1, 12))
