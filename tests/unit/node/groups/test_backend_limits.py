@@ -15,6 +15,8 @@ from comity.units import MILLISECOND_NS
 
 pytestmark = pytest.mark.slow
 
+DAY_MS = 86_400_000
+
 
 class StrictEngine(SimulatedEngine):
     """Also checks the sizes that it has declared. As a subclass, it is not asked for headers."""
@@ -169,6 +171,17 @@ def test_sweep_deletes_old_watches_and_divided_collections_but_no_recent_reply(h
     run_until(cluster.run, lambda: len(cluster.places) <= 2, "the sweep", 20_000)
     assert {place[:1] for place in cluster.places} == {CLIENTS, VALUES}
     assert client(once) == 1
+
+
+def test_sweep_deletes_old_restore_checks_from_a_backend_without_transactions():
+    cluster, client = connected(transaction_rows=0, transaction_bytes=0, collection_bytes=0)
+    client.pipeline("HELLO 3", "CLIENT TRACKING ON BCAST", "GET far:missing")
+    run_until(cluster.run, lambda: cluster.places, "the row of the restore check", 20_000)
+    client("CLIENT TRACKING OFF")
+    cluster.run(1000)
+    cluster.wall_ms += DAY_MS
+    cluster.now_ns += DAY_MS * MILLISECOND_NS
+    run_until(cluster.run, lambda: not cluster.places, "the sweep", 20_000)
 
 
 def test_fence_is_reported_as_trouble_only_if_it_lasts(monkeypatch):
