@@ -95,6 +95,21 @@ def test_node_that_restarts_without_a_quorum_keeps_the_setting(changes):
     assert reply.startswith("CLUSTERDOWN") if changes == ("error",) else reply == 1
 
 
+def test_idle_node_forgets_a_write_that_outlived_its_deadline():
+    cluster = waiting_cluster("KEYSPACE CREATE k REPLICATION primary-backup")
+    clients = [Client(cluster, node) for node in cluster.hosts]
+    queues = [host.router.tables[0].route_key(b"k:jobs").writes for host in cluster.hosts.values()]
+    isolate_all(cluster, 0)
+    for client in clients:
+        client.send("INCR k:jobs")
+    cluster.run(3000)
+    assert all(each.overdue for each in queues)
+    cluster.cut.clear()
+    cluster.run(5000)
+    assert sorted(client.receive(0) for client in clients) == [[1], [2], [3]]
+    assert not any(each.overdue for each in queues)
+
+
 def test_blocked_clients_and_watches_miss_nothing_that_the_majority_wrote():
     cluster = waiting_cluster()
     leader = cluster.elect()
