@@ -28,7 +28,7 @@ class BucketSite(Site):
         super().__init__(path, bounds)
         self.runtime.now_s = lambda: self.world.now_ns / 1e9
         self.bucket = Bucket(self.world, SeededRng(1, "bucket"))
-        self.bucket.store, self.bucket.note_changes = self.target, lambda: None
+        self.bucket.store, self.bucket.note_changes = self.target, lambda *_: None
 
     def start(self, **options):
         super().start(**options)

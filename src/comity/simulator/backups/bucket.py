@@ -67,8 +67,9 @@ class Version(NamedTuple):
 class Bucket:
     """The objects, and all their earlier versions."""
 
-    def __init__(self, world: EventLoop, stream: SeededRng, steps: StepFailures) -> None:
-        self.world, self.stream, self.steps = world, stream, steps
+    def __init__(self, world: EventLoop, stream: SeededRng, steps: StepFailures | None = None) -> None:
+        self.world, self.stream = world, stream
+        self.strike = steps.strike if steps else lambda *_: ""
         self.ledger = Ledger()
         self.rules: TargetRules | None = None
         self.store = MemoryTarget()
@@ -115,7 +116,7 @@ class BucketClient:
     def put(self, name: str, data: bytes) -> None:
         bucket, is_bundle = self._bucket, name.endswith(".bundle")
         is_copy = is_bundle and name not in self._store.objects and bucket.ledger.is_copy(name, data)
-        if is_copy and bucket.steps.strike("bundle read-back", "garbled"):
+        if is_copy and bucket.strike("bundle read-back", "garbled"):
             data = data[:-1] + bytes([data[-1] ^ 1])
         step = "bundle upload" if is_bundle else "segment upload"
         self._request(step, partial(self._store.put, name, data), len(data))
@@ -140,7 +141,7 @@ class BucketClient:
 
     def _attempt(self, step: str, action: Callable[[], T], advance: Advance) -> T:
         bucket, results, listed_ns = self._bucket, [], self.listed_ns
-        trouble = bucket.steps.strike(step, *_STEP_FAILURES) or bucket.stream.pick(bucket.troubles or [""])
+        trouble = bucket.strike(step, *_STEP_FAILURES) or bucket.stream.pick(bucket.troubles or [""])
         if trouble == "silent":
             self._runtime.sleep(math.inf)
         if trouble == "denied":
