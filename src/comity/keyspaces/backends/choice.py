@@ -145,8 +145,8 @@ def _check_none_omitted(datasets: Sequence[Dataset], shards: Sequence[Namespace]
         )
         if is_apart and all(key.startswith(prefix) for each in other.shards for key in each.keys):
             raise KeyspaceError(
-                f"the rows {other.shards[0].name} may be another shard of this keyspace; add their ID, or else use "
-                "FORCE and give each shard as ID:FIRST-SLOT, such as ID:0 for the only one"
+                f"the rows {other.shards[0].name} may be another shard of this keyspace; add their ID, "
+                "or else use FORCE and give each shard as ID:FIRST-SLOT, such as ID:0 for the only one"
             )
 
 
