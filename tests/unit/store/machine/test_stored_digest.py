@@ -1,17 +1,23 @@
 """A stored digest depends on all replicated content, and on nothing about how it is stored."""
 
+import random
+
+import msgspec
 import pytest
-from tests.support.state_machines import Log, words
+from tests.support.state_machines import Log, Replica, words
 
 from comity.security.ciphers import Cipher
 from comity.store.engines import layout
 from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.feed.records import FeedSettings, configure_command
+from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.machine.stored_digest import CONTENT_BY_FAMILY, COVERED_INDIRECTLY, StoredDigest
 from comity.store.search import activation
-from comity.store.state.index_definition import Definition, Field
+from comity.store.state.index_definition import Definition, Field, VectorSpace
+from comity.store.state.index_set import DEFERRED_KEY, VERSION_KEY
+from comity.store.values.records import EXPIRES, STRING
 
 NUMBERS = " ".join(map(str, range(400)))
 COMMANDS = [
@@ -84,3 +90,98 @@ def test_a_changed_element_in_any_row_changes_the_digest():
         engine.write([(key, data.replace(b"399", b"39x"))])
         assert digest_of(engine) != intact
         engine.write([(key, data)])
+
+
+def randomly_stored(rng):
+    """Return an engine with records of every family, and an index with entries in each of its trees."""
+    limits = StoreLimits(replicated=ReplicatedLimits(node_entries=rng.choice([4, 6, 8])))
+    replica = Replica(Log(), limits=limits, ordered=True)
+    fields = (
+        Field(b"n", b"n", "NUMERIC"),
+        Field(b"t", b"t", rng.choice(["TAG", "TEXT"])),
+        Field(b"v", b"v", "VECTOR", vectors=VectorSpace("FLAT", "FLOAT32", 1, "L2")),
+    )
+    index = Definition(1, b"index", "HASH", (b"doc",), fields, keeps_statistics=True)
+    replica.run(configure_command(FeedSettings(1, 1, 1000, 1 << 20)))
+    replica.run(activation.configure_command(1, [index]))
+    commands = [command for command in COMMANDS if NUMBERS not in command]
+    for name in ("RPUSH", "SADD", "HSET", "ZADD"):
+        numbers = rng.sample(range(1000), 2 * rng.randint(1, 12))
+        commands.insert(0, f"{name} {name} 1 1 2 2 {' '.join(map(str, numbers))}")
+    commands += [
+        f"HSET doc{number} n {rng.randrange(99)} t w{rng.randrange(5)} v {1000 + number}"
+        for number in range(rng.randint(5, 10))
+    ]
+    commands += [f"HSET doc-failed{number} n text" for number in range(rng.randint(1, 6))]
+    assert not any(reply.startswith(b"-") for reply in replica.run(*map(words, commands)))
+    replica.flush()
+    return replica.engine
+
+
+def flipped(rng, data):
+    at = rng.randrange(len(data))
+    return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+
+
+def changed_nodes(rng, node):
+    """Yield a stored node without one of its entries, and a leaf also with another key or value."""
+    keys, values, counts = node
+    if counts is not None:
+        yield keys[:-1], values[:-1], counts[:-1]
+        return
+    at = rng.randrange(len(keys or values))
+    yield keys[:at] + keys[at + 1 :], values[:at] + values[at + 1 :], None
+    for side, items in enumerate((keys, values)):
+        if items:
+            other = flipped(rng, items[at] or b"?") if isinstance(items[at], bytes) else b"other"
+            yield *node[:side], [*items[:at], other, *items[at + 1 :]], *node[side + 1 :]
+
+
+def damaged(rng, key, record):
+    """Yield replacements for a record, each with other content. None stands for its loss."""
+    encode, decode = msgspec.msgpack.encode, msgspec.msgpack.decode
+    family, name = key[layout.PREFIX_BYTES], key[layout.PREFIX_BYTES + 1 :]
+    yield None
+    if family == layout.FAMILY_ROWS:
+        yield from map(encode, changed_nodes(rng, decode(record)))
+    elif family == layout.FAMILY_ORDER:
+        *head, root = decode(record)
+        yield from (encode([*head, node]) for node in changed_nodes(rng, root))
+    elif family == layout.FAMILY_SEARCH and name not in (VERSION_KEY, DEFERRED_KEY):
+        definition, position, *numbers, roots, length = decode(record)
+        yield encode([[definition[0] + 1, *definition[1:]], position, *numbers, roots, length])
+        yield encode([definition, rng.getrandbits(64), *numbers, roots, length])
+        for at, root in enumerate(roots):
+            for node in changed_nodes(rng, root):
+                yield encode([definition, position, *numbers, [*roots[:at], node, *roots[at + 1 :]], length])
+    elif family == layout.FAMILY_CELLS:
+        yield record[:1] + flipped(rng, record[1:9]) + record[9:]
+        if record[0] % EXPIRES == STRING:
+            yield record[:9] + flipped(rng, record[9:])
+    elif family not in (layout.FAMILY_CLIENTS, layout.FAMILY_ORIGINS):
+        yield flipped(rng, record or b"?")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_random_damage_to_any_record_is_noticed(seed):
+    rng = random.Random(seed)
+    engine = randomly_stored(rng)
+    intact, families = digest_of(engine), {*CONTENT_BY_FAMILY, layout.FAMILY_ROWS}
+    records = [each for each in engine.scan(*layout.ALL_GROUPS) if each[0][layout.PREFIX_BYTES] in families]
+    assert {key[layout.PREFIX_BYTES] for key, _ in records} == families
+    for key, record in records:
+        for replacement in damaged(rng, key, record):
+            engine.write([(key, replacement)])
+            try:
+                found = digest_of(engine)
+            except (LookupError, AssertionError):  # A broken tree, which a scrub reports as damage.
+                assert key[layout.PREFIX_BYTES] in (
+                    layout.FAMILY_ROWS,
+                    layout.FAMILY_ORDER,
+                    layout.FAMILY_SEARCH,
+                )
+            else:
+                assert found != intact, (key, record, replacement)
+        engine.write([(key, record)])
+    assert digest_of(engine) == intact
