@@ -11,9 +11,11 @@ from comity.backup.replay import Replay
 from comity.keyspaces.catalogue import DestructiveEvent
 from comity.node.runtime.messages.backup import Group
 from comity.replica import Committed, EntryKind
+from comity.store.commands.transactions import encode_exec
 from comity.store.commands.two_phase import encode_decide, encode_prepare
 from comity.store.engines.memory import MemoryEngine
 from comity.store.payloads.batches import encode_batch, encode_proposal
+from comity.store.scripts.effects import encode_effects
 
 NAMES = {0: "default", 1: ":db1:1", 2: ":db1:2", 3: ":db2"}
 SHARDS, OTHER = (1, 2), 3
@@ -41,11 +43,11 @@ class Logs:
         payload = encode_proposal(self.now_ms + self.skews_ms[group], [batch])
         self.entries[group].append(Committed(index, 1, EntryKind.COMMAND, payload))
 
-    def prepare(self, groups, command):
+    def prepare(self, groups, *commands):
         """Log the votes of a transaction, and return the command that commits it."""
         name = (1, 1, self.now_ms)
         for group in groups:
-            self.append(group, encode_prepare(name, groups, 9, [], [command]))
+            self.append(group, encode_prepare(name, groups, 9, [], commands))
         return encode_decide(name, groups, True, 0)
 
     def write(self, *groups):
@@ -118,6 +120,48 @@ def test_cut_has_whole_transactions_and_all_earlier_writes_or_reports_the_group(
         if fault == "none" and not skew_ms:
             assert list(filter(logs.holders, logs.writes)) == acknowledged + concurrent, seed
         assert not any(1 in logs.holders(key) for key in between_flushes), seed
+
+
+FORMS = {
+    "transaction": lambda commands: encode_exec([], commands),
+    "script": lambda commands: encode_effects([], commands, 0),
+}
+
+
+def log_atomically(logs, draw, flush=None):
+    """Log some writes, and any `flush` among them, in a random form. Return the groups of each key."""
+    form = draw.choice([*FORMS, "two phases"])
+    groups = SHARDS if form == "two phases" else (draw.choice(SHARDS),)
+    keys = [b"%d/%d" % (logs.now_ms, number) for number in range(draw.randint(1, 3))]
+    commands = [[b"SET", key, draw.choice([b"v", b"FLUSHDB"])] for key in keys]
+    if flush:
+        commands.insert(draw.randint(0, len(commands)), flush)
+    command = FORMS[form](commands) if form in FORMS else logs.prepare(groups, *commands)
+    for group in groups:
+        logs.append(group, command)
+    return {key: set(groups) for key in keys}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_cut_has_exactly_the_transactions_and_scripts_that_precede_the_flush(seed):
+    draw = random.Random(seed)
+    for _ in range(15):
+        logs, kept, left_out = Logs(), {}, {}
+        for is_marked in (False, True):
+            if is_marked:
+                logs.mark()
+            for _ in range(draw.randrange(5)):
+                kept |= log_atomically(logs, draw)
+        flush = [draw.choice([b"FLUSHDB", b"flushall"]), *draw.choice([[], [b"ASYNC"], [b"sync"]])]
+        if draw.random() < 0.3:
+            logs.append(draw.choice(SHARDS), flush)
+        else:
+            left_out |= log_atomically(logs, draw, flush)
+        for _ in range(3):
+            left_out |= log_atomically(logs, draw)
+        assert not logs.cut().left_behind
+        assert {key: found for key in kept | left_out if (found := logs.holders(key))} == kept
 
 
 def test_group_is_reported_if_a_snapshot_has_a_commit_whose_vote_it_lacks():

@@ -57,6 +57,24 @@ def test_write_to_recently_used_keys_takes_one_call(cluster, command):
     assert counted(cluster, command) == (b":2\r\n", 1)
 
 
+WRITES = ("INCR @n", "APPEND @s #", "SET @s # GET", "SET @s # KEEPTTL", "HINCRBY @h f #", "RPUSH @l #")
+READS = ("GET @n", "STRLEN @s", "HGET @h f", "LLEN @l", "EXISTS @n @s")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_uncontended_commands_take_no_more_calls_than_their_kind_needs(seed):
+    cluster, draw = started(), random.Random(seed)
+    for number in range(25):
+        node, prefix = draw.choice(sorted(cluster.hosts)), f"far:{number}"
+        kind = draw.choice([WRITES, READS, ("SET @s #",)])
+        line = draw.choice(kind).replace("@", prefix).replace("#", str(number))
+        # A write must first read its key, unless it overwrites it, or the node has just written it.
+        for max_calls in (2 if kind is WRITES else 1, 1, 1)[: draw.randint(1, 3)]:
+            reply, calls = counted(cluster, line, node)
+            assert reply[:1] != b"-", line
+            assert calls <= max_calls, line
+
+
 def test_script_sees_an_undeclared_key_that_was_taken_to_be_new(cluster):
     cluster.pipe("SET far:other 5", node=2)
     assert cluster.pipe(("EVAL", "return redis.call('INCR', 'far:other')", 1, "far:warm2")) == b":6\r\n"
