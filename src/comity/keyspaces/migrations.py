@@ -223,6 +223,9 @@ def begin(
     unless the keyspace is being dropped. A new database is created at once instead. Raises `KeyspaceError`.
     """
     wanted = catalogue.desired[name]
+    if wanted.drop and name not in catalogue.shard_maps():
+        # An earlier drop has removed the keyspace. Any keys with its prefix were written to `default` since.
+        return replace(catalogue, desired=_without(catalogue.desired, name))
     if _is_new_database(catalogue, name):
         return _with_new_database(catalogue, name, wanted, members)
     before, part = source_shards_of(catalogue, name), wanted.part
@@ -264,12 +267,12 @@ def _with_new_database(catalogue: Catalogue, name: str, wanted: DesiredState, me
     """Create a database's keyspace in one step. It needs no migration, because no other keyspace can have its
     keys.
     """
-    if wanted.replication == ENGINE and not wanted.drop:
+    if wanted.replication == ENGINE:
         # Only a migration sets up an external backend. The desired state stays, so that one follows.
         wanted = replace(wanted, replication="raft", level=LINEARIZABLE, options={}, part=None)
     else:
         catalogue = replace(catalogue, desired=_without(catalogue.desired, name))
-    if wanted.drop or wanted.part is not None:
+    if wanted.part is not None:
         return catalogue  # The change was meant for a keyspace that has been dropped since.
     catalogue, groups = _with_target_groups(catalogue, name, wanted, members)
     return replace(
