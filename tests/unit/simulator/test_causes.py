@@ -14,13 +14,14 @@ from comity.simulator.workloads.clients import encode_command
 from comity.units import MILLISECOND_NS as MS
 
 NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done\r\n"
+CONFLICT = b"-TRYAGAIN the transaction kept conflicting with other transactions\r\n"
 LEADER, FOLLOWER, OTHER = 1, 2, 3
 QUIET = Case(seed=1, nodes=3, duration_ms=1000, settings=Settings(listeners=False), is_strict=True)
 
 
-def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5):
+def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5, case=QUIET, command=("GET", "k")):
     """Return the verdict if `FOLLOWER` gives this reply, or closes the connection, some time after faults."""
-    simulation = Simulation(QUIET)
+    simulation = Simulation(case)
     watch, cluster, world = Watch(simulation), simulation.cluster, simulation.world
     for process in cluster.processes.values():
         process.boot()
@@ -32,7 +33,7 @@ def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5):
         )
     world.run_until(world.now_ns + after_ms * MS)
     connection, stale_generation = cluster.new_connection(None), -1
-    cluster.send_bytes(cluster.processes[FOLLOWER], stale_generation, connection, encode_command("GET", "k"))
+    cluster.send_bytes(cluster.processes[FOLLOWER], stale_generation, connection, encode_command(*command))
     world.run_until(world.now_ns + waits_ms * MS)
     if reply is None:
         cluster.close_connection(connection)
@@ -56,6 +57,18 @@ def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5):
 )
 def test_outage_needs_a_fault_of_the_node_or_its_leader(reply, waits_ms, faults, is_explained):
     assert (verdict_on(reply, faults, waits_ms=waits_ms) is None) == is_explained
+
+
+def test_short_script_explains_only_busy():
+    busy, script = b"-BUSY comity is busy running a script\r\n", ("EVAL", "return 1", "0")
+    assert verdict_on(busy, command=script) is None
+    assert verdict_on(busy).kind == verdict_on(CONFLICT, command=script).kind == "unexplained"
+
+
+@pytest.mark.parametrize(("waits_ms", "is_explained"), [(400, False), (600, True), (1100, False)])
+def test_short_deadline_explains_a_conflict_that_reaches_it_and_is_not_slow(waits_ms, is_explained):
+    case = replace(QUIET, settings=replace(QUIET.settings, bounds={"request_deadline_ns": 500 * MS}))
+    assert (verdict_on(CONFLICT, waits_ms=waits_ms, case=case) is None) == is_explained
 
 
 def test_cause_expires():

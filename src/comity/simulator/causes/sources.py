@@ -52,7 +52,7 @@ COMMANDS: dict[bytes, Cause] = {
 }
 """What a command causes until it has its reply."""
 CONTENDS_AFTER_NS = 100 * MILLISECOND_NS
-"""A shorter script or transaction explains nothing."""
+"""A shorter script or transaction explains only `BUSY`."""
 THROTTLED_SNAPSHOT_NS = 20_000 * MILLISECOND_NS
 """How long a replica may need to catch up in a case that lowers the rate of snapshots."""
 LONGEST_JITTER = 8
@@ -127,9 +127,9 @@ class Sources:
 
     def on_answered(self, request: Request, now_ns: int) -> None:
         cause = COMMANDS.get(request.name)
-        if cause is not None and (
-            cause is not Cause.CONTENTION or now_ns - request.sent_ns > CONTENDS_AFTER_NS
-        ):
+        if cause is Cause.CONTENTION and now_ns - request.sent_ns <= CONTENDS_AFTER_NS:
+            cause = Cause.SCRIPT
+        if cause is not None:
             self.timeline.episodes.append(Episode(cause, (), request.sent_ns, now_ns))
 
     def on_log_event(self, node: int, event: str, fields: dict[str, object]) -> None:

@@ -64,8 +64,9 @@ _ERRORS: tuple[tuple[Symptom | None, tuple[str, ...]], ...] = (
         "CLUSTERDOWN this node's replica is damaged",
     )),
     (Symptom(here=Cause.DOWN), ("TRYAGAIN this node is stopping",)),
+    (Symptom(CONFLICT.anywhere | Cause.SCRIPT), ("BUSY ",)),
     (CONFLICT, (
-        "BUSY ", "TRYAGAIN the transaction kept conflicting", "TRYAGAIN the script kept conflicting",
+        "TRYAGAIN the transaction kept conflicting", "TRYAGAIN the script kept conflicting",
         "TRYAGAIN the value changed",
     )),
     (HELD, (

@@ -53,6 +53,8 @@ class Cause(Flag):
     """The hardware has limits that the clients can exceed."""
     OTHER = auto()
     """An injected fault that `sources.FAULTS` does not describe."""
+    SCRIPT = auto()
+    """A script may be running, however briefly. `busy-reply-threshold` can be very short."""
 
 
 OF_A_NODE = Cause.DOWN | Cause.SLOW | Cause.FULL_DISK | Cause.HUNG_DISK | Cause.LOST_DATA
@@ -63,7 +65,7 @@ AFTERMATH_NS = 2_000 * MILLISECOND_NS
 """How long a cause outlasts its end: time to reconnect, to hold an election or two, and to catch up."""
 SHORT_AFTERMATH_NS = 500 * MILLISECOND_NS
 """The same for the causes that break nothing."""
-_BRIEF = Cause.FOUNDING | Cause.HANDOVER | Cause.CONTENTION | Cause.MIGRATION | Cause.FLUSH
+_BRIEF = Cause.FOUNDING | Cause.HANDOVER | Cause.CONTENTION | Cause.MIGRATION | Cause.FLUSH | Cause.SCRIPT
 
 
 @dataclass(slots=True)

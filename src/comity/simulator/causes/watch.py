@@ -156,10 +156,16 @@ class Watch:
             if isinstance(reply, hiredis.ReplyError) and (symptom := symptom_of(str(reply))) is not None:
                 text = f"{_shown(request)} got the error '{reply}'"
                 sent_ns = request.sent_ns if request else now_ns - UNPAIRED_NS
-                self.note(symptom, text, conversation.node, sent_ns)
+                if not (symptom is CONFLICT and self._is_impatient(conversation.node, now_ns - sent_ns)):
+                    self.note(symptom, text, conversation.node, sent_ns)
             if request is not None:
                 self._end_request(conversation, request)
             conversation.answered_ns = now_ns
+
+    def _is_impatient(self, node: int, waited_ns: int) -> bool:
+        """Return whether a request has reached a deadline that is shorter than any delay with a cause."""
+        host = self._cluster.processes[node].host
+        return host is not None and host.context.bounds.request_deadline_ns <= waited_ns <= SLOW_NS
 
     def _end_request(self, conversation: Conversation, request: Request) -> None:
         now_ns = self._world.now_ns

@@ -165,8 +165,9 @@ KINDS = (
         "coordinator.core.transactions coordinator.core.requests coordinator._wait_queue.waiting "
         "coordinator._wait_queue._reserved_keys coordinator._batches_holding_locks coordinator.claims._own")),
     Kind("transactions", REQUEST_S, _each("speculator._queues", "in_flight incoming deferred")),
+    # A peer's last claims have a fixed limit, and stay until this node's next transaction.
     Kind("claims and holds", MINUTES_S, _node(
-        "coordinator.claims._remote coordinator.late_steps._steps long_scripts.statuses._script_holds "
+        "coordinator.late_steps._steps long_scripts.statuses._script_holds "
         "long_scripts.statuses._transaction_holds")),
     Kind("outcomes of transactions", MINUTES_S, _logs(
         "machine.context.txns.outcomes machine.context.txns.replies machine.context.txns._reply_bytes")),
