@@ -18,7 +18,7 @@ from comity.units import MILLISECOND_NS
 
 NOW, BEGINNING = b"$", b"0"
 RETRY_NS = 20 * MILLISECOND_NS
-_CAUSES_OF_RETRIES = frozenset({allowed.FAULTS, allowed.KILLS})
+_CAUSES_OF_RETRIES = frozenset({allowed.FAULTS, allowed.KILLS, allowed.FAILED_REQUESTS})
 
 
 class Event(NamedTuple):

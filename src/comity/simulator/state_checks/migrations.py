@@ -85,7 +85,7 @@ class Migrations:
                 broken(KIND, f"{name} was switched before {source.name} had applied the freeze")
             source.moved_prefix = prefixes[source.machine.group]
             for target in self._logs(move.targets):
-                target.requests.inherit(source.requests, len(target.entries))
+                target.requests.inherit(source.requests, len(target.entries), source.moved_prefix)
                 target.batches.inherit(source.batches)
         for target in self._logs(move.targets[-1:]):
             target.has_unchecked_sessions = bool(target.requests.executions)

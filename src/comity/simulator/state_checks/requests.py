@@ -38,11 +38,12 @@ class Requests:
             broken("exactly-once", f"the request {name!r:.200} ran again after entry {earlier.log_index}")
         self.executions[name] = execution
 
-    def inherit(self, source: Requests, log_index: int) -> None:
-        """Take over the requests of a group whose keys have moved here by `log_index`."""
+    def inherit(self, source: Requests, log_index: int, prefix: bytes = b"") -> None:
+        """Take over the requests of a group whose keys with `prefix` have moved here by `log_index`."""
         self.latest_ms = max(self.latest_ms, source.latest_ms)
         for name, execution in source.executions.items():
-            self.executions.setdefault(name, execution._replace(log_index=log_index))
+            retry = execution.retry if any(prefix in word for word in execution.retry) else []
+            self.executions.setdefault(name, execution._replace(log_index=log_index, retry=retry))
 
     def retries_at(self, log_index: int) -> Iterator[list[bytes]]:
         """Yield the retries that the state at `log_index` must not execute."""
