@@ -9,6 +9,7 @@ from tests.support.ledger_checks import checked_ledgers
 
 from comity import NotDoneError, UnknownOutcomeError
 from comity.blocks import CopyStoppedError, DivergedError, ReplicatedObject, SimulatedCluster
+from comity.blocks.replicated.protocol.copy import MAX_POLL_S
 from comity.blocks.replicated.simulated import SimulatedDriver
 from comity.formats.calls import CommandError
 
@@ -168,6 +169,32 @@ class Life:
             self._restart(self.rng.choice(("raise KeyError", "self.extra = 'other'")), "abort")
         self._restart(old)
 
+    # -- aborts
+
+    def abort_during(self, trouble):
+        """Abort as the driver on a thread does, which waits for the copy to end by itself."""
+        self._restart()
+        self._add_some()
+        dump = self.cluster.execute(1, "DUMP", KEY)
+        self._add_some()
+        self.cluster.run(self.rng.choice((0.3, 2)))
+        drivers = [copy._driver for copy in self.copies]
+        if trouble == "restore":
+            self.cluster.execute(1, "RESTORE", KEY, 0, dump, "REPLACE")
+        elif trouble == "deletion":
+            self.cluster.execute(1, "DEL", KEY)
+        elif trouble == "outage":
+            self.cluster.crash(1)
+        for driver in drivers:
+            if trouble == "close":
+                driver.copy.close()
+            driver.wake()
+        for driver in drivers:
+            self.cluster.run(self.rng.uniform(0.001, self.rng.choice((0.003, 0.05, 1))))
+            driver.copy.abort()
+        self.cluster.run(2 * MAX_POLL_S)
+        assert all(driver._step is None for driver in drivers), "an aborted copy still runs"
+
     # -- steps
 
     def _any(self):
@@ -223,3 +250,10 @@ class Life:
 @pytest.mark.parametrize("seed", [0, 2, *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 60))])
 def test_copies_keep_the_acknowledged_calls_through_mishaps(seed, monkeypatch):
     Life(seed, monkeypatch).run(random.Random(seed).sample(MISHAPS, len(MISHAPS)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trouble", ["restore", "deletion", "outage", "close", "none"])
+@pytest.mark.parametrize("seed", range(3))
+def test_copy_that_is_aborted_at_any_moment_ends_after_its_round(seed, trouble, monkeypatch):
+    Life(seed, monkeypatch).abort_during(trouble)
