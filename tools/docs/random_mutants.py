@@ -92,7 +92,7 @@ def _survivors(sample: dict) -> str:
         if each["label"] == "data" or not related:
             test = each.get("now_caught_by") or related
             catcher = f"`{test.removeprefix('tests/')}`".replace("|", "\\|") if test else "nothing"
-            place = f"`{each['function']}` in `{each['file']}`"
+            place = f"`{each['file']}::{each['function']}`"
             rows.append([place, each["label"], "generated runs" if related else "all", catcher])
     return _table(rows) if rows[2:] else ""
 

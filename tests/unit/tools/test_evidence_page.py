@@ -92,7 +92,7 @@ def test_shares_of_a_sample_ignore_later_catches() -> None:
     section = _build().random_mutants.section([sample])
     assert "| Harms data | 7 of 10 (70 %) | 8 of 10 (80 %) |" in section
     assert "| Goal for data | 70 %, met | 95 %, missed |" in section
-    survivors = [line.partition("`log.py` | ")[2] for line in section.splitlines() if "log.py" in line]
+    survivors = [line.partition("`log.py::add` | ")[2] for line in section.splitlines() if "log.py" in line]
     assert survivors == [
         "data | all | nothing |",
         "data | generated runs | `first` |",

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from tests.unit.node.commands.test_wait import ASYNC, Client, cluster_with, replicas, separate
+from tests.support.waiting_clients import ASYNC, Client, cluster_with, replicas, separate
 
 
 def compact(host):
