@@ -28,7 +28,12 @@ def negate(number: int) -> int:
 
 def run_job(number: int) -> None:
     """Send a job, and wait for its result."""
-    if (result := negate.delay(number).get(TIMEOUT_S)) != -number:
+    job = negate.delay(number)
+    result = job.get(TIMEOUT_S)
+    # Otherwise the garbage collector does this in any thread, on a connection that this one is reading.
+    job.backend.remove_pending_result(job)
+    job.backend = None
+    if result != -number:
         raise AssertionError(f"job {number} returned {result}")
 
 
