@@ -40,11 +40,6 @@ def _table(result: dict[str, Any]) -> str:
     return "\n".join([heading, f"{rule}|", *rows, "", origin])
 
 
-def _machines(result: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return a result and those from other machines, which are kept until the table is measured again."""
-    return [result, *result.get("other_machines", [])]
-
-
 def _tail_latency(result: dict[str, Any]) -> str:
     def p99(system: str) -> str:
         return text_of(next(row[3] for row in result["rows"] if row[1] == system))  # Writes come first.
@@ -61,18 +56,12 @@ def _summary(results: dict[str, Any]) -> str:
         lines.append(f"| {label} | {' | '.join(cells)} |")
     _, celery = jobs["rows"]
     ours, valkey = text_of(celery[1]), text_of(celery[3])
-    origin = "{commit} ({processor})".format_map
-    exceptions = f"; Celery at {origin(jobs)}" if origin(jobs) != origin(result) else ""
-    tails = (
-        _tail_latency(each) + (f" at commit {origin(each)}" if origin(each) != origin(result) else "")
-        for each in sorted(_machines(latency), key=lambda each: origin(each) != origin(result))
-    )
+    machines = dict.fromkeys(each["processor"] for each in (result, jobs, latency))
     lines += [
         "",
         f"With TLS, Celery runs {ours} jobs a second on comity, and {valkey} on Valkey.",
-        f"Measured at commit {origin(result)}{exceptions}.",
-        "",
-        f"Under a light load, the p99 of writes is {'. On another machine, it is '.join(tails)}.",
+        f"Under a light load, the p99 of writes is {_tail_latency(latency)}.",
+        f"Measured on {' and '.join(machines)}.",
     ]
     return "\n".join(lines)
 
@@ -82,7 +71,7 @@ def filled(page: str, results: dict[str, Any]) -> str:
 
     def block(match: re.Match[str]) -> str:
         start, name, end = match.groups()
-        text = _summary(results) if name == "summary" else "\n\n".join(map(_table, _machines(results[name])))
+        text = _summary(results) if name == "summary" else _table(results[name])
         return f"{start}\n{text}\n\n{end}"
 
     return BLOCK.sub(block, page)

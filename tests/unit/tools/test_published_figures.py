@@ -26,17 +26,9 @@ def test_no_workload_is_recorded_twice_and_no_gain_includes_a_loss():
         assert heading[-1] != "Gain" or not [row for row in rows if min(row[-1]) <= 1 <= max(row[-1])]
 
 
-def test_summary_gives_the_latency_of_every_machine_beginning_with_that_of_the_table():
-    def latency(origin, ours, etcd):
-        rows = [["Write", "comity", 1, ours], ["", "etcd", 1, etcd], ["Read", "comity", 1, 2]]
-        return {"commit": origin["commit"], "processor": origin["processor"], "rows": rows}
-
+def test_figures_of_the_readme_come_from_one_machine():
     results = json.loads((ROOT / FIGURES).read_text())
-    results["latency"] = latency({"commit": "abc", "processor": "fast"}, 5, 6)
-    results["latency"]["other_machines"] = [latency(results["headline"], 90, 40)]
-    summary = filled("<!-- make figures: summary -->\n<!-- end of summary -->", results)
-    assert "is 90 ms on comity and 40 ms on etcd. On another machine" in summary
-    assert "it is 5 ms on comity and 6 ms on etcd at commit abc (fast)." in summary
+    assert len({results[name]["processor"] for name in ("headline", "headline-jobs", "latency")}) == 1
 
 
 def test_rounds_are_shown_as_their_median_and_range():
