@@ -58,7 +58,7 @@ def test_catching_case_of_each_mutant_is_part_of_a_default_seed(default_plan):
 
 @pytest.mark.parametrize("name", [each.name for each in MUTANTS if each.scenario])
 def test_default_seed_catches_a_mutant_without_its_scenario(default_plan, name):
-    """A change of timing can move the catching seed, so the search goes on from the recorded one."""
+    """A change of timing can make the recorded seed miss the bug, so later seeds are tried too."""
     first = {"restore-ignores-prepared-transactions": 39, "undo-commits-its-own-flush": 21}[name]
     parts = (each for seed in range(first, first + 200) for each in default_plan.further_cases(seed))
     case = next(each for each in parts if each.combined and run_case(replace(each, mutant=name)).violation)
