@@ -30,7 +30,7 @@ def run_job(number: int) -> None:
     """Send a job, and wait for its result."""
     job = negate.delay(number)
     result = job.get(TIMEOUT_S)
-    # Otherwise the garbage collector does this in any thread, on a connection that this one is reading.
+    # Unsubscribe now. The garbage collector could do it in another thread, while the connection is in use.
     job.backend.remove_pending_result(job)
     job.backend = None
     if result != -number:
