@@ -133,6 +133,7 @@ nav:
       - Differences from Redis: reference/redis-differences.md
       - How commands are executed: reference/execution.md
       - JSON and search in detail: reference/search.md
+      - etcd's API: reference/etcd-api.md
       - Replication modes in detail: reference/modes.md
       - Features by replication mode: reference/features.md
       - Valkey compatibility: reference/compatibility.md
@@ -168,6 +169,4 @@ nav:
   - Contributing:
       - Life of a command: contributing/life-of-a-command.md
       - Source guide: contributing/source-guide.md
-      - Generated operator: contributing/generated-operator.md
-      - Checking the manual: contributing/checking-the-manual.md
       - Design decisions: decisions/README.md

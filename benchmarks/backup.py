@@ -37,7 +37,7 @@ class Loaded:
 
     def backup(self, *words: str) -> None:
         """Run `comity backup` with these arguments against the cluster."""
-        command = [sys.executable, "-m", "comity.console.main", "backup", *words, "--url", self.address]
+        command = [sys.executable, "-m", "comity", "backup", *words, "--url", self.address]
         subprocess.run(command, env={**os.environ, "KEY": "5a" * 32}, check=True, capture_output=True)
 
     def rate(self) -> float:

@@ -37,7 +37,7 @@ def _resident(pid: int) -> int:
 
 def _comity(*words: object) -> tuple[Any, dict[str, float]]:
     """Run a comity command. Return its JSON output and the time and peak memory of its process tree."""
-    command = [sys.executable, "-m", "comity.console.main", *map(str, words), "--json"]
+    command = [sys.executable, "-m", "comity", *map(str, words), "--json"]
     before, peak = os.times(), 0
     with tempfile.TemporaryFile() as output, subprocess.Popen(command, stdout=output) as process:
         while process.poll() is None:

@@ -110,7 +110,8 @@ def cluster_with_gateway() -> Iterator[Cluster]:
             cluster.nodes[at] = Node(endpoint, command + port, data.with_suffix(".log"), data, cluster.login)
         cluster.start()
         endpoint, data = network.endpoint(GATEWAY), cluster.directory / "gateway"
-        command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+        command = serve_command(endpoint, cluster.endpoints, data, "rocksdb")
+        command += ["--gateway", "--with-database-0"]
         command = ["env", "COMITY_BOUNDS_CONNECTIONS=16000", *command]
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
         try:

@@ -18,6 +18,7 @@ def haproxy(directory: Path, port: int, nodes: Sequence[tuple[str, str]], ca_fil
     changes = {
         "127.0.0.1:6379": f"127.0.0.1:{port}",
         "/etc/haproxy/comity-ca.crt": ca_file,
+        "/etc/haproxy/comity-ca.crl": str(Path(ca_file).with_name("revoked.crl")),
         "user haproxy": "",
         "group haproxy": "",
     }

@@ -84,7 +84,7 @@ def _comity_up(checkout: Path, options: Sequence[str]) -> Iterator[int]:
     )
     with tempfile.TemporaryDirectory(prefix="comity-bench-idle-") as directory:
         # Earlier releases have no `python -m comity`, but this name works in all of them.
-        command = [sys.executable, "-m", "comity.console.main", "up", "--base-port", str(port), *options]
+        command = [sys.executable, "-m", "comity", "up", "--base-port", str(port), *options]
         up = ServerProcess("comity up", command, Path(directory, "log"), Path(directory))
         up.package = checkout.resolve() / "src"
         up.start()

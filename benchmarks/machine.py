@@ -64,6 +64,6 @@ def first_line_of(*command: str) -> str:
     """Return the first line of a command's output, such as a version, or "" if it cannot be run."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return (done.stdout or done.stderr).strip().partition("\n")[0]

@@ -113,7 +113,7 @@ def probe_and_dashboard_losses(seconds: int) -> Losses:
         cluster, leader = comity.cluster, comity.cluster.wait_leader()
         url = "redis://" + ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         watch = (
-            "watch",
+            "probe",
             "--url",
             url,
             "--rate",
@@ -122,7 +122,7 @@ def probe_and_dashboard_losses(seconds: int) -> Losses:
             cluster.directory / "broken",
         )
         with (
-            running(sys.executable, "-m", "comity.console.main", *watch) as watcher,
+            running(sys.executable, "-m", "comity", *watch) as watcher,
             leader.client() as client,
         ):
             assert watcher.stderr is not None

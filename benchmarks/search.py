@@ -127,7 +127,10 @@ def selective(options: argparse.Namespace) -> list[str]:
     with comity(THIS_BUILD, options.base_port, options.nodes) as server:
         schema = ("owner", "TAG", "half", "TAG", "position", "NUMERIC")
         wait_for(
-            lambda: server.admin("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", *schema), "an index"
+            lambda: server.admin(
+                "FT.CREATE", "docs", "ANALYSIS", "plain", "PREFIX", 1, "doc:", "SCHEMA", *schema
+            ),
+            "an index",
         )
         for loaded, size in zip([0, *sizes], sizes, strict=False):
             load(server, range(loaded, size), document)
@@ -181,7 +184,7 @@ def ranked(options: argparse.Namespace) -> list[str]:
         for at, words in enumerate(vocabularies):
             port = options.base_port + at * options.nodes
             server = servers[words] = stack.enter_context(comity(THIS_BUILD, port, options.nodes))
-            create = ("FT.CREATE", "docs", "PREFIX", 1, "doc:", "SCHEMA", "body", "TEXT")
+            create = ("FT.CREATE", "docs", "ANALYSIS", "plain", "PREFIX", 1, "doc:", "SCHEMA", "body", "TEXT")
             wait_for(partial(server.admin, *create), "an index")
             load(server, range(words * RANKED_MATCHES), partial(article, words))
         rounds = [

@@ -32,7 +32,7 @@ from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
-RELEASE = "31d36502"
+RELEASE = "ede0750d"
 """The commit of the previous release."""
 
 

@@ -30,7 +30,7 @@ def main() -> None:
     print(f"{'':36}{'messages/s':>18}{'CPU µs/message':>18}")
     for name, (tokens, options) in CASES.items():
         began = time.process_time()
-        result = run([node, str(tokens)], "echo", Settings(seconds=seconds, **options))
+        result = run([node, str(tokens)], "echo", Settings(seconds=seconds, faults=(), **options))
         used, messages = time.process_time() - began, result.figures["messages"]
         assert result.valid, result
         print(f"{name:36}{messages / result.figures['seconds']:18,.0f}{used / messages * 1e6:18.1f}")

@@ -1,21 +1,15 @@
 # Build from the repository root:  docker build -f deploy/Dockerfile -t comity .
-ARG BASE=debian:bookworm-slim
+ARG BASE=python:3.14-slim-trixie
 
-FROM ${BASE} AS python
-RUN apt-get update \
- && apt-get install --yes --no-install-recommends ca-certificates python3 \
- && rm -rf /var/lib/apt/lists/*
-
-FROM python AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
+FROM ${BASE} AS build
 COPY . /source
 # Set to "[backup]" for an image that can back up to S3, Google Cloud Storage or Azure.
 ARG EXTRAS=""
 RUN python3 -m venv /opt/comity \
  && /opt/comity/bin/pip install --no-cache-dir --constraint /source/requirements-dev.lock "/source${EXTRAS}" \
- && /opt/comity/bin/pip uninstall --yes pip setuptools
+ && /opt/comity/bin/pip uninstall --yes pip
 
-FROM python
+FROM ${BASE}
 # A new Docker volume gets the owner of its mount point. Those in /setup belong to the setup service of compose.yaml.
 RUN useradd --uid 10001 --user-group --home-dir /data --shell /usr/sbin/nologin comity \
  && install --directory --owner comity --group comity --mode 750 /data /restored /secrets \

@@ -107,7 +107,8 @@ services:
   restore:
     <<: *container
     profiles: [admin]
-    entrypoint: [comity, restore, *backup-url, --encryption-key, "file:/setup/backup/backup.key", --config, /dev/null]
+    entrypoint: [comity, restore, *backup-url, --encryption-key, "file:/setup/backup/backup.key", --config, /dev/null,
+                 --keep-reporting]
     environment:
       <<: [*node-environment, *backup-environment]
       COMITY_DATA: /restored

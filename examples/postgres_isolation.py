@@ -78,7 +78,7 @@ def work(h: Recording, address: str, level: str, threads: int = 6, transactions:
                     connection.execute(APPEND, (keys[1], [value]))
                     connection.execute("COMMIT")
                     pending.ok((("r", keys[0], tuple(row[0]) if row else ()), steps[1]))
-            except (psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected):
+            except psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected:
                 connection.execute("ROLLBACK")
         connection.close()
 

@@ -55,22 +55,25 @@ def run_measured(
 
     protocol, seed = task
     plan = (
-        Plan(protocol=protocol, generated="only")
+        Plan(protocol=protocol, only="generated")
         if only_generated
         else Plan(
             protocol=protocol,
-            generated="also",
-            crowd="also",
-            bystanders="also",
-            load="also",
-            lookalikes="also",
-            queues="also",
-            sentinels="also",
-            rollbacks="also",
-            rewinds="also",
-            sweeps="also",
-            combined="also",
-            logs="also",
+            also=(
+                "generated",
+                "crowd",
+                "bystanders",
+                "load",
+                "lookalikes",
+                "queues",
+                "sentinels",
+                "rollbacks",
+                "rewinds",
+                "revisions",
+                "sweeps",
+                "combined",
+                "logs",
+            ),
         )
     )
     result, _ = run_seed(plan, seed)

@@ -85,6 +85,7 @@ def check(python: str, requirements: list[str], directory: Path, has_extras: boo
     run(*pip, "install", "--quiet", "--no-compile", *requirements, cwd=directory)
     run(*pip, "check", cwd=directory)
     run(comity, "manual", "operating/disaster-recovery", cwd=directory)
+    run(comity, "manual", "changelog", cwd=directory)
     program = shutil.copy(EXAMPLE_RUNNER, directory)
     reports = [run(installed, program, *LIBRARY_PAGES, cwd=directory).splitlines()[-1]]
     if has_extras:

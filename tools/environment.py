@@ -1,6 +1,6 @@
 """Create a virtual environment with pip, using only Python: python3 tools/environment.py DIRECTORY
 
-Debian ships `ensurepip` in a separate package, python3-venv. If it is missing, pip is downloaded from the
+Debian ships `ensurepip` in a separate package, python3.14-venv. If it is missing, pip is downloaded from the
 package index, which the installation needs anyway. With --check instead of DIRECTORY, this only checks the
 Python version.
 """
@@ -8,9 +8,9 @@ Python version.
 import sys
 
 # Even Python 2 must be able to parse this file, so it has no f-strings or annotations.
-if not (3, 11) <= sys.version_info[:2] <= (3, 14):
+if sys.version_info[:2] != (3, 14):
     sys.exit(
-        "comity needs Python 3.11 to 3.14, and {} is {}.{}; put one of those on the PATH and leave PYTHON "
+        "comity needs Python 3.14, and {} is {}.{}; put python3.14 on the PATH and leave PYTHON "
         "unset, or give make its path in PYTHON".format(sys.executable, *sys.version_info[:2])
     )
 
@@ -61,7 +61,7 @@ def _fetch_pip(python):
             raise OSError(PIP + " arrived damaged")
     except OSError as error:
         sys.exit(
-            "this Python has no pip, and none could be fetched (" + str(error) + "); apt install python3-venv"
+            "this Python has no pip, and none could be fetched (" + str(error) + "); install python3.14-venv"
         )
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / PIP

@@ -1,6 +1,7 @@
 """Make a release: set the version, update the changelog, build the distributions, commit and tag.
+Then raise the floor for the next one.
 
-    make release VERSION=0.8.0
+    make release VERSION=0.9.0
 
 Nothing is pushed or uploaded. If a step fails, the edited files are restored.
 """
@@ -29,6 +30,13 @@ VERSIONED = {
     Path("deploy/kubernetes/tasks/undo.yaml"): "/comity:",
 }
 """The files that contain the version, each with the text that precedes it."""
+FORMATS = Path("src/comity/formats/versions.py")
+
+
+def with_floor_raised(source: str) -> str:
+    """Return the source of `FORMATS` with its newest format as the floor."""
+    (newest,) = re.findall(r"^SUPPORTED = Formats\(FIRST, (\d+)\)$", source, re.MULTILINE)
+    return re.sub(r"^FLOOR = \d+$", f"FLOOR = {newest}", source, flags=re.MULTILINE)
 
 
 def notes_for(version: str, changelog: str) -> str:
@@ -36,7 +44,7 @@ def notes_for(version: str, changelog: str) -> str:
     it.
     """
     if not re.fullmatch(VERSION, version):
-        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.8.0")
+        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.9.0")
     notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
     if not notes:
         raise ValueError(f"{CHANGELOG} has nothing under Unreleased; describe the changes there")
@@ -75,6 +83,10 @@ def release(version: str) -> None:
         raise
     git("tag", "--cleanup=whitespace", "--message", f"comity {version}\n\n{notes}", f"v{version}")
     print(f"tagged v{version}, and dist/ has its files; next: git push --follow-tags")
+    # The release itself keeps the old floor, so that its predecessor has a rolling upgrade.
+    if (raised := with_floor_raised(source := FORMATS.read_text())) != source:
+        FORMATS.write_text(raised)
+        print(f"raised the floor in {FORMATS}; delete the gates up to it, and commit both together")
 
 
 if __name__ == "__main__":

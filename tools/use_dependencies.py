@@ -54,7 +54,7 @@ def main(port: int) -> None:
     """Import all modules, use an encrypted node and back it up, and run a pool of workers."""
     modules = [each.name for each in pkgutil.walk_packages(comity.__path__, "comity.")]
     for name in (*modules, *LAZY_IMPORTS):
-        if not name.endswith(("__main__", "pytest_plugin", "commit.alchemy")):
+        if not name.endswith(("__main__", "pytest_plugin", "pytest_seeds", "commit.alchemy")):
             importlib.import_module(name)
     os.mkdir("secure")
     os.chdir("secure")

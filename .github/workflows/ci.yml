@@ -28,7 +28,7 @@ jobs:
       - name: Install what .ci/run assumes
         run: |
           apt-get update
-          apt-get install --yes build-essential ca-certificates git procps python3-dev python3-venv
+          apt-get install --yes build-essential ca-certificates git procps python3
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
@@ -38,6 +38,15 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # The builds of setup-python need a newer C library than this container has.
+      - name: Install Python
+        run: |
+          python=python$(cat .python-version)
+          micromamba create --yes --prefix /opt/python --channel conda-forge "python=$(cat .python-version)"
+          ln -s "/opt/python/bin/$python" /usr/local/bin
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: bash .ci/run ${{ matrix.part }}
 
   new-seeds:
@@ -48,6 +57,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make .venv/.user
       - name: Simulate the default mode with seeds that no earlier run had
         run: .venv/bin/comity simulate --start-seed "$((1000000 + GITHUB_RUN_NUMBER * 200))" --seeds 200
@@ -65,5 +77,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Check that generated runs trigger the published share of the conditions that guard data
         run: make reach ARGS=--check

@@ -7,11 +7,10 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import hiredis
 
-T = TypeVar("T")
 Command = tuple[Any, ...]
 
 
@@ -58,7 +57,7 @@ class Connection:
         self.socket.close()
 
 
-def wait_for(condition: Callable[[], T], what: str, seconds: float = 120) -> T:
+def wait_for[T](condition: Callable[[], T], what: str, seconds: float = 120) -> T:
     """Return the first true result of `condition`, which may fail meanwhile, or raise `TimeoutError`."""
     deadline = time.monotonic() + seconds
     last: object = None
@@ -73,6 +72,6 @@ def wait_for(condition: Callable[[], T], what: str, seconds: float = 120) -> T:
     raise TimeoutError(f"{what}: {last}")
 
 
-def flat(rows: Iterable[Iterable[T]]) -> Iterator[T]:
+def flat[T](rows: Iterable[Iterable[T]]) -> Iterator[T]:
     """Chain tuples, such as pairs of a field and a value, into the arguments of a command."""
     return itertools.chain.from_iterable(rows)

@@ -12,7 +12,7 @@ from benchmarks.cliffs.connection import Command
 from benchmarks.cliffs.servers import KEYS, VALUE, Server
 from comity.placement.slots import SLOTS, slot_of
 
-Steps = Generator[Sequence[Command], Any, None]
+Steps = Generator[Sequence[Command], Any]
 Operation = Callable[[Server, int, int], Steps]
 """Takes the server, the client's ID, and the number of operations that the client has completed."""
 

@@ -17,8 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tools.fixtures.old_status import with_changes
+
 from benchmarks.cliffs.connection import Command, Connection, flat, wait_for
-from comity.ops.settled import cancellations, unsettled_reasons, with_changes
+from comity.ops.settled import cancellations, unsettled_reasons
 
 KEYS = 10_000
 VALUE = random.Random(0).randbytes(256)

@@ -160,7 +160,6 @@ class AgingStore:
 
     async def flush_all(self) -> None:
         await self._fill(LOGGED)
-        await self.send("CONFIG", "SET", "flushall-keyspaces", "yes")
         await self.send("FLUSHALL")
         self._keys.clear()
         assert await self.send("RANDOMKEY") is None

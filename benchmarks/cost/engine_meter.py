@@ -106,11 +106,11 @@ class _Metered:
     def next(self) -> None:
         self._meter.call(self._target.next)
 
-    def iter(self, options: ReadOptions) -> "_Metered":
+    def iter(self, options: ReadOptions) -> _Metered:
         options.set_readahead_size(0)  # It would add a constant for each table, and blur the count.
         return _Metered(self._meter, self._target.iter(options))
 
-    def snapshot(self) -> "_Metered":
+    def snapshot(self) -> _Metered:
         return _Metered(self._meter, self._target.snapshot())
 
 

@@ -33,7 +33,7 @@ class VirtualSelector(selectors.SelectSelector):
 class MemoryTransport(asyncio.Transport):
     """One end of a connection. Writes that are made within `LATENCY_S` arrive as one read."""
 
-    remote: "MemoryTransport"
+    remote: MemoryTransport
 
     def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})

@@ -2,7 +2,7 @@
 
 Two clusters take turns, one of which has the shortcut turned off. A figure is the median, over the rounds, of
 the share of CPU time that the shortcut saves: in all nodes together, and in the busiest node. Use an idle
-machine. docs/decisions/013-batch-linger.md has the results.
+machine. The README in this folder has the results.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def gateway(program: Program, port: int) -> Iterator[Server]:
             server.spawn(
                 *(*program, "serve", "--gateway", "--node", 4, "--data", "gateway", "--members", members),
                 *("--redis", f"{HOST}:{port + 3}", "--peer", f"{HOST}:{port + 103}"),
-                *("--admin", f"{HOST}:{port + 203}"),
+                *("--admin", f"{HOST}:{port + 203}", "--with-database-0"),
             )
         )
         server.name, server.ports = "gateway", [port + 3]

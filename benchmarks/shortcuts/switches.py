@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pkgutil import resolve_name
+from typing import Any
 
 from comity.replica import NEVER
 
@@ -15,6 +16,10 @@ def _decline_all(_: object, chunks: dict[int, bytes]) -> list[tuple[int, None]]:
     return [(number, None) for number in chunks]
 
 
+def _without_records(source: Any, limit: int) -> tuple[object, dict[bytes, bytes]]:
+    return source.next_batch(limit), {}
+
+
 SWITCHES: dict[str, dict[str, object]] = {
     "direct dispatch": {"dispatch.direct.DirectDispatch.submit": _decline_all},
     "direct transactions": {"txn.route.direct.DirectTransactions.submit": lambda _, __, declined: declined},
@@ -23,7 +28,7 @@ SWITCHES: dict[str, dict[str, object]] = {
     "gathering": {"groups.log.gathering.MIN_BUSY_COMMANDS": NEVER},
     "waves": {"groups.log.waves.MIN_WAVE_COMMANDS": NEVER},
     "shard steps": {"groups.log.replica.ShardSteps": _nothing},
-    "shared confirmations": {"groups.log.confirmations.WITH_SHARED_READS": NEVER},
+    "shared confirmations": {"groups.log.confirmations.RaftCore": None},
     "shared requests": {"groups.relay_pool.MAX_SHARED_COMMANDS": 1},
     "relay holds": {"groups.relay_queues.MIN_BUSY_COMMANDS": NEVER},
     "batched reads": {"groups.relay_queues.MIN_BATCHED_GROUPS": NEVER},
@@ -34,7 +39,7 @@ SWITCHES: dict[str, dict[str, object]] = {
         "txn.route.pipelines.MIN_WAITS": NEVER,
         "txn.route.pipelines.MIN_WAITS_WITH_LOCKS": NEVER,
     },
-    "record blocks": {"control.migration.worker.WITH_RECORD_BLOCKS": NEVER},
+    "record blocks": {"control.migration.log_source.LogSource.next_with_records": _without_records},
 }
 """For each shortcut, the attributes below `comity.node` to replace."""
 

@@ -76,7 +76,7 @@ class Meter:
             self.sample()
             try:
                 return condition()
-            except (redis.RedisError, OSError):
+            except redis.RedisError, OSError:
                 return False
 
         wait_until(holds, self._timeout_s, what, pause_s)

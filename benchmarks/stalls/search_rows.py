@@ -29,7 +29,7 @@ def _create(server: Server, name: str, definition: str) -> None:
 
 
 def _build(server: Server, size: Size) -> None:
-    _create(server, "orders", "PREFIX 1 order: SCHEMA shop TAG total NUMERIC note TEXT NOSTEM")
+    _create(server, "orders", "ANALYSIS plain PREFIX 1 order: SCHEMA shop TAG total NUMERIC note TEXT NOSTEM")
     _create(server, "logs", "PREFIX 1 log: LANGUAGE english SCHEMA body TEXT")
     words = _words(size.of(500))
 

@@ -1,4 +1,4 @@
-"""The rows for strings, bitmaps, HyperLogLogs, Bloom filters and JSON documents."""
+"""The rows for strings, bitmaps, HyperLogLogs, Bloom filters, JSON documents and revisioned maps."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from comity.units import MIB
 
 DAYS = [f"day{n}" for n in range(365)]
 BLOOM_CAPACITY, BLOOM_ITEMS = 97_000_000, 10_000
+MAP_NAMES = 100_000
 JSON_RECORDS = 330_000
 """With six values each, these make a document of nearly 2,000,000 values and 16 MiB."""
 
@@ -39,6 +40,14 @@ def _build_sketches(server: Server, size: Size) -> None:
 def _build_filter(server: Server, size: Size) -> None:
     server.admin("BF.RESERVE", "big", 0.01, size.of(BLOOM_CAPACITY))
     server.admin("BF.MADD", "big", *members(size.of(BLOOM_ITEMS)))
+
+
+def _build_map(server: Server, size: Size) -> None:
+    server.admin("REV.OPEN", "big", "cluster", 0, "NEW")
+    server.admin("REV.GRANT", "big", 60, "ID", 1)
+    load(
+        server, size.of(MAP_NAMES), lambda part: [("REV.PUT", "big", member(n), n, "LEASE", 1) for n in part]
+    )
 
 
 def _document(size: Size) -> str:
@@ -99,4 +108,17 @@ JSON = DataSet(
         write("JSON.NUMINCRBY big $[*].id 1"),
         write("JSON.SET of 16 MiB", lambda size: [("JSON.SET", "other", "$", _document(size))]),
     ],
+)
+REVISIONED_MAP = DataSet(
+    "revmap",
+    _build_map,
+    [
+        read("REV.RANGE big ! TO ~"),
+        read("REV.RANGE big ! TO ~ REV 9 LIMIT 5"),
+        read("REV.EVENTS big 1 PREV"),
+        read("REV.TXN_RO big IF ! TO ~ MOD > 0"),
+        write("REV.DELETE big ! TO ~ PREV"),
+        write("REV.REVOKE and REV.TICK", lambda _: [("REV.REVOKE", "big", 1), ("REV.TICK", "big")]),
+    ],
+    runs_on_peers=False,
 )

@@ -6,7 +6,7 @@ groups:
         expr: "up{job='comity'} == 0"
         for: 15s
         annotations:
-          summary: "A cluster member other than a gateway is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`. If it is a gateway from before 0.6.0, start it, and record its role with `comity deploy configure --on NODE gateway=true`."
+          summary: "A cluster member other than a gateway is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
       - alert: ComityNodeLostData
         expr: "max(comity_absent_peers{cause='lost-data'}) > 0"
         for: 0s
@@ -76,22 +76,22 @@ groups:
         expr: "max(comity_open_access) > 0"
         for: 0s
         annotations:
-          summary: "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a password. Give your clients their own users and create an admin with `comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is intended, start the nodes with `--insecure`. With `--backend`, edit `users.acl` and restart."
+          summary: "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a password. Give your clients their own users and create an admin with `comity user add admin allkeys allchannels +@all --close-default`. If open access is intended, start the nodes with `--insecure`. With `--backend`, edit `users.acl` and restart."
       - alert: ComityUsersOutdated
         expr: "max by (outdated_node) (comity_users_outdated) > 0"
         for: 0s
         annotations:
           summary: "A node has missed the deletion of a user, or another change that takes access away. It still admits that user to keyspaces that stay available in a partition. Reconnect the node, or keep it stopped until it can reach the others. The alert ends once the node has caught up."
       - alert: ComityVersionsDiffer
-        expr: "count(count by (version) (comity_build_info)) > 1 or count(comity_ready) > count(comity_build_info)"
+        expr: "count(count by (version) (comity_build_info)) > 1"
         for: 3600s
         annotations:
           summary: "The nodes run different versions of comity. Finish the upgrade with `comity deploy upgrade`, or one node at a time by hand. `comity upgrade status` says whether you can still roll back."
       - alert: ComityUpgradeUnfinalized
         expr: "min(comity_newest_format) > max(comity_cluster_format) and count(comity_newest_format) == count(up{job='comity'})"
-        for: 86400s
+        for: 90000s
         annotations:
-          summary: "All nodes have been upgraded, but the features that need the new cluster format are still off. Once you no longer want to roll back, run `comity upgrade finalize` or `comity deploy upgrade --finalize`."
+          summary: "All nodes have been upgraded, but the fixes and features that need the new cluster format are still off. `comity upgrade status` says what it waits for. If you need no rollback and nothing runs the earlier release, run `comity upgrade finalize`."
       - alert: ComityPromiseBroken
         expr: "min by (keyspace) (comity_promise_holds) == 0"
         for: 0s

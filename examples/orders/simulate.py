@@ -34,7 +34,7 @@ def main(seed: int) -> None:
         for order, call in calls.items():
             try:
                 answers[order] = call.result()
-            except (comity.NotDoneError, comity.UnknownOutcomeError, CopyStoppedError):
+            except comity.NotDoneError, comity.UnknownOutcomeError, CopyStoppedError:
                 retries += 1
                 answers[order] = copies[rng.choice(NODES)].proxy.place(order)
     print(f"Seed {seed}: 10 faults in {cluster.now_s:.3f} virtual seconds, and {retries} orders retried.")

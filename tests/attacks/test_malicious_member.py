@@ -69,7 +69,7 @@ class MaliciousPeer:
 
 def test_extreme_terms_and_incarnations_from_member_do_not_block_writes(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
-    with running_cluster(tmp_path, 3, key_file=tmp_path / "key") as nodes:
+    with running_cluster(tmp_path, 3, cluster_key_file=tmp_path / "key") as nodes:
         assert nodes.change("KEYSPACE", "CREATE", "p", "REPLICATION", "primary-backup") == b"OK"
         for node in nodes.all:
             until("a keyspace", lambda node=node: node.call("SET", "p:k", "v") == b"OK")  # type: ignore[misc]

@@ -69,7 +69,7 @@ class Load:
                         count += 7
                         client.set(key(count), "x" * 100)
                         client.get(key(count))
-            except (redis.RedisError, OSError):
+            except redis.RedisError, OSError:
                 self.ended.wait(0.2)
 
     def end(self) -> None:

@@ -75,7 +75,7 @@ def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) ->
                         recorded.get(key)
                         hits_by_client[number] += cache is not None and cache.size == before
                     time.sleep(0.002)
-            except (redis.RedisError, OSError):
+            except redis.RedisError, OSError:
                 time.sleep(0.05)
 
     return run_with_leader_kills(cluster, work, until, hits_by_client)

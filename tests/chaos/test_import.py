@@ -61,7 +61,7 @@ def test_import_from_live_server_copies_all_types_and_ttls(source: int, port: in
     new = redis.Redis(port=port)
     new.set("s1", "replaced")
     done = run_in_process(
-        "import", f"redis://127.0.0.1:{source}", "--url", f"redis://127.0.0.1:{port}", "--all-databases"
+        "import", f"redis://127.0.0.1:{source}", "--url", f"redis://127.0.0.1:{port}", "--overwrite"
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^imported 1,801 keys in \d+ s$", done.stdout, re.MULTILINE)

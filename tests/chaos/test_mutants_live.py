@@ -101,7 +101,7 @@ def test_probe_detects_mutant_on_one_node(
         lead(cluster, keyspace, 1)
         urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
         words = ("--url", f"redis://{urls}", "--rate", "30", "--keep", str(kept), "--keyspace", keyspace)
-        watch = subprocess.Popen([sys.executable, "-m", "comity", "watch", *words])
+        watch = subprocess.Popen([sys.executable, "-m", "comity", "probe", *words])
         fault_thread = threading.Thread(target=fault, args=(cluster, keyspace, cut, ended))
         fault_thread.start()
         try:

@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from types import SimpleNamespace
 
 import pytest
-from tests.releases.old_sources import LAST, SIXTH, environment_of
+from tests.releases.old_sources import LAST, environment_of
 from tests.support.lives import web
 from tests.support.lives.oracle import Oracle, Write
 from tests.support.lives.program import Release
@@ -140,20 +140,6 @@ class Site:
         self.threads.shutdown()
 
 
-def upgrade_the_library(site):
-    released = environment_of(SIXTH)
-    for node in NODES:
-        site.start(node, FIRST, released)
-    for node in NODES:
-        site.put_in_service(node)
-    assert site.post(1, "upgrade")[0] == "AttributeError", "this is not the released library"
-    site.wait_for_calls()
-    for node in NODES:
-        site.deploy(node, FIRST)
-    assert site.post(1, "upgrade") == ["ok", None]
-    site.wait_for_calls()
-
-
 def deploy_a_method_and_a_field(site):
     for node in NODES:
         site.deploy(node, COMPATIBLE)
@@ -186,7 +172,11 @@ def store_ports(request, tmp_path):
 
 def test_acknowledged_results_hold_and_two_copies_serve_through_deploys(tmp_path, store_ports):
     with closing(Site(tmp_path, store_ports)) as site:
-        upgrade_the_library(site)
+        for node in NODES:
+            site.start(node, FIRST)
+        for node in NODES:
+            site.put_in_service(node)
+        site.wait_for_calls()
         deploy_a_method_and_a_field(site)
         deploy_a_fault_and_roll_back(site)
         for node in NODES:

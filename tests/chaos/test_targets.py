@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from comity.chaos.targets import postgresql
+from comity.chaos.targets.comity_etcd import ComityEtcd
 from comity.chaos.targets.etcd import Etcd
 from comity.chaos.targets.postgresql import PostgreSQL
 
@@ -81,6 +82,12 @@ def test_etcd_stays_linearizable_when_members_are_killed(tmp_path: Path) -> None
     code, found = chaos(tmp_path, "--target etcd --faults kill --minutes 0.07")
     assert (code, found["problems"]) == (0, [])
     assert found["target"]["settings"] == {"reads": "linearizable"}
+
+
+@pytest.mark.skipif(bool(ComityEtcd.missing_dependency()), reason=ComityEtcd.missing_dependency())
+def test_etcd_fronts_stay_linearizable_when_they_and_the_nodes_are_killed(tmp_path: Path) -> None:
+    code, found = chaos(tmp_path, "--target comity-etcd --faults kill,pause --minutes 0.12")
+    assert (code, found["problems"]) == (0, [])
 
 
 @needs_postgresql

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
+import zipfile
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FORMATS, LAST, LAST_FORMAT
+from tests.releases.old_sources import LAST, LAST_FORMAT
 from tests.support.chaos_command import comity as run
 from tests.support.cli_output import run_cli, run_in_process
 from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster, Node
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FLOOR, SUPPORTED
 
 pytestmark = pytest.mark.slow
 
@@ -26,6 +27,8 @@ def earlier(tmp_path: Path) -> Path:
     package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity", ignore=drafts)
     with (package / "formats" / "versions.py").open("a") as file:
         file.write("SUPPORTED = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)\n")
+        # A release from before that format neither gets nor awaits the notices of a forming cluster.
+        file.write("WITH_FORMATION = WITH_FORMATION if WITH_FORMATION <= SUPPORTED.newest else 1 << 30\n")
     return package.parent
 
 
@@ -91,6 +94,16 @@ def test_unknown_earlier_version_is_rejected(source: str, tmp_path: Path) -> Non
     assert f"--earlier {source}" in done.stderr
 
 
+@pytest.mark.parametrize("versions", [None, f"SUPPORTED = Formats(FIRST, {FLOOR - 1})"])
+def test_release_before_the_previous_one_is_rejected(versions: str | None, tmp_path: Path) -> None:
+    with zipfile.ZipFile(wheel := tmp_path / "comity.whl", "w") as packed:
+        packed.writestr("comity/__init__.py", "")
+        if versions:
+            packed.writestr("comity/formats/versions.py", versions)
+    done = run_in_process("chaos", "--earlier", str(wheel), "--history", str(tmp_path / "history"))
+    assert (done.returncode, "is older than the previous release" in done.stderr) == (2, True)
+
+
 def rolling_upgrade(source: str, written: int, faults: str, directory: Path) -> str:
     options = ("--faults", faults, "--minutes", "0.3", "--history", str(directory / "history.jsonl"))
     done = run("chaos", "--earlier", source, *options, timeout_s=600)
@@ -103,13 +116,6 @@ def rolling_upgrade(source: str, written: int, faults: str, directory: Path) -> 
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
 def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path: Path) -> None:
     rolling_upgrade(LAST, LAST_FORMAT, faults, tmp_path)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), *list(FORMATS.items())[1:-1]])
-def test_rolling_upgrade_across_formats_loses_no_write(source, written, faults, tmp_path) -> None:
-    rolling_upgrade(source, written, faults, tmp_path)
 
 
 @pytest.mark.soak

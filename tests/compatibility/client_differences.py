@@ -13,8 +13,8 @@ DIFFERENCES = (
     ),
     (r"::test_get_moveable_keys\b", "`MIGRATE` does not exist"),
     (
-        r"::test_(bg)?save_timestamp_update\b",
-        "`SAVE` and `BGSAVE` change `LASTSAVE` only with an `export_dir`",
+        r"::test_(bg)?save(_timestamp_update)?\b",
+        "`SAVE` and `BGSAVE` fail without an `export_dir`",
     ),
     (
         r"::test_(client_kill_invalid_id|pubsub_help_redis71)\b",
@@ -27,7 +27,6 @@ DIFFERENCES = (
         "Tests for Valkey or Redis 8 are skipped, because comity reports the version Redis 7.4",
     ),
     (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
-    (r"test_search.py::\w+::test_client$", "Searches do not stem words, so `king` does not find `kings`"),
     (
         r"::test_search_resp3_bytes_keys\[default",
         "One test expects redis-py's default result classes, which `--protocol=3` turns off",

@@ -98,7 +98,9 @@ def agrees(checkout: Path, case: Case) -> bool:
             if not count:
                 raise Unusable(f"{case.program} has changed: the edit {case.edit!r} no longer fits")
             program.write_text(text)
-        result = run(program, case.workload, Settings(**{"seconds": 4, "rate": 20} | case.options))
+        result = run(
+            program, case.workload, Settings(**{"seconds": 4, "rate": 20, "faults": ()} | case.options)
+        )
     judgement = result.judgement
     found = [
         "",

@@ -19,7 +19,9 @@ from comity.replica.members import AddMember, PromoteMember
 
 NAME = "vault"
 """The keyspace under test. The Byzantine test cluster fixes this name."""
-UNSUPPORTED = re.compile(r"ERR (\S+ is not supported in keyspace|keyspace '\S+' is leaderless and ).*: .+")
+UNSUPPORTED = re.compile(
+    r"ERR ((CONFIG SET .* - )?\S+ is not supported in keyspace|keyspace '\S+' is leaderless and ).*: .+"
+)
 RETRYABLE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING")
 """Errors which guarantee that nothing was done."""
 

@@ -61,6 +61,15 @@ geo = data_type(
 )  # fmt: skip
 
 
+def revisioned_maps(db):
+    db.expect("REV.OPEN @map cluster 0 NEW", [1, 0, 0])
+    db.expect("REV.PUT @map name a", [2])
+    yield
+    db.expect("REV.PUT @map name b", [3])
+    db.expect("REV.RANGE @map name REV 2", [3, 1, 0, "", [["name", "a", 2, 2, 1, 0]]])
+    db.expect("DEL @map", 1)
+
+
 def key_ttl(db):
     db("SET @ttl-long v EX 10000")
     db(f"SET @ttl-early early-marker PX {TTL_MS}")

@@ -29,7 +29,8 @@ class Scenario(NamedTuple):
         return f"{self.mode}-{self.shards}-{self.state}{source}{database}"
 
     def expected(self, feature):
-        return tables.STATE_OUTCOMES.get((feature, self.state)) or FEATURES[feature].outcome(self.mode)
+        outcome = FEATURES[feature].outcome(self.mode)
+        return outcome if outcome == REJECTED else tables.STATE_OUTCOMES.get((feature, self.state), outcome)
 
 
 def all_scenarios():

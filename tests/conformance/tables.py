@@ -47,6 +47,7 @@ FEATURES = {
     "hyperloglogs": Feature("HyperLogLogs", probes.hyperloglogs, NOT_ATOMIC),
     "bloom-filters": Feature("Bloom filters", probes.bloom_filters, NOT_ATOMIC),
     "json": Feature("JSON documents", probes.json_documents, NOT_ATOMIC),
+    "revisioned-maps": Feature("Revisioned maps", probes.revisioned_maps, NO_LOG),
     "geo": Feature("Geospatial indexes", probes.geo, ("quorum",)),
     "key-ttl": Feature("Key TTLs, with reclaiming", probes.key_ttl),
     "field-ttl": Feature("Hash field TTLs, with reclaiming", probes.field_ttl, NOT_ATOMIC),
@@ -55,19 +56,17 @@ FEATURES = {
     "search": Feature("Search indexes", probes.search, (*NO_LOG, "byzantine")),
     "scripts": Feature("Scripts", probes.scripts, LEADERLESS),
     "transactions": Feature("Transactions", probes.transactions, LEADERLESS),
-    "notifications": Feature("Keyspace notifications", probes.notifications, reported=NO_LOG),
+    "notifications": Feature("Keyspace notifications", probes.notifications, NO_LOG),
     "tracking": Feature("`CLIENT TRACKING`", probes.tracking),
     "client-once": Feature("`CLIENT ONCE`", probes.client_once, LEADERLESS),
     "acls": Feature("ACLs", probes.acls),
     "backup": Feature("Backup and restore", probes.backup, reported=("engine",)),
-    "eviction": Feature("`maxmemory` with `allkeys-*`", probes.eviction, reported=UNSHARDED),
-    "memory-limit": Feature(
-        "`maxmemory` with `noeviction`", probes.memory_limit, reported=(*NO_LOG, "byzantine")
-    ),
+    "eviction": Feature("`maxmemory` with `allkeys-*`", probes.eviction, UNSHARDED),
+    "memory-limit": Feature("`maxmemory` with `noeviction`", probes.memory_limit, (*NO_LOG, "byzantine")),
     "memory-limit-across-shards": Feature(
         "`noeviction` for writes to several shards",
         probes.memory_limit_across_shards,
-        reported=(*NO_LOG, "byzantine"),
+        (*NO_LOG, "byzantine"),
     ),
 }
 

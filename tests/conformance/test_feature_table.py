@@ -15,10 +15,9 @@ A keyspace is a key prefix with its own replication mode. This table shows which
 
 - **{WORKS}**: the feature works. Some modes support only part of a data type's commands: `KEYSPACE EXPLAIN` \
 lists them.
-- **{REJECTED}**: the commands return an error that gives the reason.
-- **{REPORTED}**: the setting is accepted and does nothing. `KEYSPACE EXPLAIN`, `comity doctor` and the alert
-  [`setting-ineffective`](alerts.md#setting-ineffective) report it. A backup leaves out the keys of an \
-external backend (`engine`), which `KEYSPACE EXPLAIN` states.
+- **{REJECTED}**: the commands or settings return an error that gives the reason.
+- **{REPORTED}**: a backup leaves out the keys of an external backend (`engine`), which `KEYSPACE EXPLAIN` \
+states.
 """
 
 NOTES = """\

@@ -201,7 +201,6 @@ class Absences:
     def _flush(self):
         cluster = self.cluster
         self._note("a client flushes")
-        cluster.send(("CONFIG", "SET", "flushall-keyspaces", "yes"))
         cluster.converge()
         self._flushed_data = cluster.data
         cluster.send(("FLUSHALL",))
@@ -353,7 +352,7 @@ class Absences:
             return comity("backup", "run", self.target, *options).returncode == 0
 
         spool = self.random.choice(("spool", "spool", "other-spool"))
-        options = "--url", URL, "--spool", self.home / spool, "--snapshot-every", "6h"
+        options = "--url", URL, "--spool", self.home / spool, "--snapshot-every", "6h", "--unencrypted"
         self._note(f"the backup starts with {spool}")
         with patch("comity.cli.backup._serve", serve):
             self.cluster.wait_until("the backup starts", has_started)
@@ -424,7 +423,7 @@ class Absences:
             self._check_point(name)
         self._stop_backup()
         cluster.close()
-        done = comity("restore", self.target, "--data", self.home / "restored")
+        done = comity("restore", self.target, "--data", self.home / "restored", "--unencrypted")
         assert done.returncode == 0, done.stderr
         NodeProcess(cluster.network, ServerConfig(data=str(self.home / "restored/node-1"), reserve_bytes=0))
         self._compare("the restored cluster", cluster.read_all(), cluster.data)

@@ -87,6 +87,7 @@ class Life:
         self._write()
         checks.check_nodes(truth, self.machines)
         checks.check_gateways(truth, self.machines)
+        checks.check_fronts(truth, self.machines)
         self.check_description()
 
     def _write(self):
@@ -584,6 +585,14 @@ class Life:
         hidden.rename(unit)
         self.task("stop", "--skip-backup")
         self._start_after(Load(self.network, self.numbers))
+
+    def turn_on_etcd(self):  # Not a `step`, so that a seed's steps do not depend on it.
+        self.truth.etcd_port = self.random.choice((2379, 12379))
+        self.task("install", "--etcd-port", self.truth.etcd_port)
+
+    def turn_off_etcd(self):
+        self.task("install", "--no-etcd")
+        self.truth.etcd_port = 0
 
     @step
     def renew(self):

@@ -26,14 +26,17 @@ from tests.deployments.network import NodeProcess
 from comity.cli.main import application
 from comity.formats.versions import SUPPORTED
 from comity.ops import login
+from comity.ops.deploy import fronts
 from comity.ops.deploy.host import HostError
 from comity.ops.deploy.remote import agent_program, probe
-from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, NODE_SERVICE
+from comity.ops.errors import CommandError
+from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, FRONT_SERVICE, NODE_SERVICE
+from comity.ops.redis_connection import execute
 from comity.server.config import load
 from comity.server.errors import SettingsError
 from comity.version import __version__
 
-NODE, BACKUP = NODE_SERVICE.name, BACKUP_SERVICE.name
+NODE, BACKUP, FRONT = NODE_SERVICE.name, BACKUP_SERVICE.name, FRONT_SERVICE.name
 JOIN_FILE = "/run/comity-join.env"
 PROGRAM = "/opt/comity/bin/comity"
 
@@ -108,6 +111,27 @@ class BackupProcess:
         self.service.spool.close()
 
 
+class FrontProcess:
+    """Stands in for `comity etcd`, which needs sockets. It logs in to the real nodes."""
+
+    def __init__(self, variables):
+        self.variables, self.is_alive = variables, True
+        self.address = variables["FRONT_OPTIONS"].split()[1]
+
+    def error(self):
+        try:
+            with own_process(self.variables):
+                execute(self.variables["COMITY_URL"], "DEL", "etcd:opening")
+        except CommandError as error:
+            return str(error)
+        return ""
+
+    def stop(self):
+        self.is_alive = False
+
+    kill = stop
+
+
 class Machine:
     """One host."""
 
@@ -125,6 +149,7 @@ class Machine:
             self.path(folder).mkdir(parents=True)
         self.enabled, self.releases, self.selected, self.previous = set(), set(), "", ""
         self.options = []
+        self.extras, self.busy_ports = {}, set()
 
     # -- files
 
@@ -152,13 +177,13 @@ class Machine:
         return name in self.processes and self.processes[name].is_alive
 
     def power_off(self):
-        for name in filter(self.is_active, (BACKUP, NODE)):
+        for name in filter(self.is_active, (FRONT, BACKUP, NODE)):
             self.processes[name].kill()
         self.retry_s = {}
         self.path(JOIN_FILE).unlink(missing_ok=True)
 
     def boot(self):
-        for name in sorted(self.enabled):
+        for name in sorted(self.enabled - {FRONT}):
             self.start(name)
 
     def each_second(self):
@@ -173,14 +198,19 @@ class Machine:
 
     def stop(self, name):
         self.retry_s.pop(name, None)
+        if name == NODE and f"PartOf={NODE}.service" in self.read(FRONT_SERVICE.unit):
+            self.stop(FRONT)
         if self.is_active(name):
             self.processes[name].stop()
 
     def start(self, name):
+        if name == NODE and FRONT in self.enabled:
+            assert f"WantedBy={NODE}.service" in self.read(FRONT_SERVICE.unit)
+            self.start(FRONT)
         if self.is_active(name):
             return
         self.retry_s.pop(name, None)
-        done = self._start_node() if name == NODE else self._start_backup()
+        done = {NODE: self._start_node, BACKUP: self._start_backup, FRONT: self._start_front}[name]()
         self.journal[name], self.started_with[name] = done.stderr, self.selected
         if done.returncode and (name, done.returncode) != (NODE, 2):
             self.retry_s[name] = time.monotonic() + (2 if name == NODE else 5)
@@ -201,6 +231,21 @@ class Machine:
             patch("comity.server.config.machine_id", lambda: self.address),
         ):
             return comity("serve", "--config", file, *self.options, variables=variables)
+
+    def _start_front(self):
+        front = FrontProcess(self.environment(fronts.ENVIRONMENT_FILE))
+        if "etcd" not in self.extras.get(self.selected, ()):
+            return CompletedProcess((), 2, "", "it lacks the extra")
+        if int(front.address.rpartition(":")[2]) in self.busy_ports:
+            return CompletedProcess((), 1, "", "the address is in use")
+        self.processes[FRONT] = front
+        return CompletedProcess((), 0, "", "")
+
+    def front_error(self, address, port, page="/health"):
+        is_there = self.is_active(FRONT) and self.processes[FRONT].address == f"{address}:{port}"
+        if not is_there:
+            return "connection refused"
+        return "" if page == "/livez" else self.processes[FRONT].error()
 
     def _start_backup(self):
         def serve(service):
@@ -263,7 +308,7 @@ class Machine:
         for role, each in (("node", service), ("backup", BACKUP_SERVICE)):
             paths = map(self.localized, (each.secrets, each.settings, each.unit, each.data))
             found[role] = self.probe._service(each.name, *paths)
-        return found
+        return found | {"busy_ports": sorted(self.busy_ports.intersection(ports))}
 
     def call_probe(self, function, *arguments):
         assert function == "try_target"
@@ -280,6 +325,11 @@ class Machine:
 
     def run(self, script, *arguments, stdin=b"", secrets=None):
         """Do what a script would. It is recognized by a part of its text."""
+        if script.startswith(fronts.REMOVE):
+            self._remove_front()
+            script = script.removeprefix(fronts.REMOVE)
+        if script in ("", fronts.PREPARE, fronts.ENABLE):
+            return self._set_up_front(script)
         if script.startswith('[ ! -e "$1" ] || echo'):
             return "." if self.path(arguments[0]).exists() else ""
         if "nsenter" in script:
@@ -303,6 +353,21 @@ class Machine:
             )
         return ""
 
+    def _set_up_front(self, script):
+        if script == fronts.PREPARE:
+            self.path(FRONT_SERVICE.secrets).mkdir(exist_ok=True)
+        elif script == fronts.ENABLE:
+            self.enabled.add(FRONT)
+            self.start(FRONT)
+        return ""
+
+    def _remove_front(self):
+        self.stop(FRONT)
+        self.enabled.discard(FRONT)
+        for path in (FRONT_SERVICE.unit, f"{NODE_SERVICE.secrets}/expect-etcd"):
+            self.path(path).unlink(missing_ok=True)
+        shutil.rmtree(self.path(FRONT_SERVICE.secrets), ignore_errors=True)
+
     def _settings_error(self, text):
         try:
             load(self.local_settings(text), {}, {})
@@ -317,7 +382,8 @@ class Machine:
                 self.path(path).rename(self.path(path + suffix))
 
     def _programs(self, function, first, *others):
-        contents = json.dumps({"version": __version__, "format": SUPPORTED.newest})
+        extras = self.extras.get(self.selected, [])
+        contents = json.dumps({"version": __version__, "format": SUPPORTED.newest, "extras": extras})
         if function == "survey":
             found = {name: at for name, at in self.started_with.items() if self.is_active(name)}
             found |= {"selected": self.selected, "contents": self.selected and contents, "free": 1 << 30}
@@ -325,6 +391,9 @@ class Machine:
             return "".join(f"{name}={value}\n" for name, value in found.items())
         if function == "put":
             self.releases.add(first)
+            self.extras.setdefault(f"{first}/bin/comity", re.findall("etcd", others[0]))
+        elif function == "add_extra":
+            self.extras[self.selected] = [*extras, first]
         elif function == "remember":
             self.previous = f"{first} {others[0]} {self.selected}"
         else:
@@ -342,7 +411,7 @@ class Machine:
 
     def install(self, folder, *, start=True, join_token=""):
         script = (folder / "install.sh").read_text()
-        values = {name: shlex.split(text)[0] for name, text in re.findall(r"(?m)^(\w+)=(.+)", script)}
+        values = {name: shlex.split(text)[0] for name, text in re.findall(r"(?m)^([a-z_]+)=(.+)", script)}
         service = BACKUP_SERVICE if values["id"] == "backup" else NODE_SERVICE
         secrets, installed = service.secrets, self.read(f"{service.secrets}/installed-id").strip()
         self._require(self.selected, "install comity first")
@@ -369,6 +438,9 @@ class Machine:
             ):
                 newer = file.with_name(f"newer-{file.name}")
                 self.write(path, (newer if newer.exists() and newer.name in script else file).read_bytes())
+        if service is NODE_SERVICE and self.path(FRONT_SERVICE.secrets).exists():
+            for file in (each for each in folder.iterdir() if each.stem in ("ca", "node", "revoked")):
+                self.write(f"{FRONT_SERVICE.secrets}/{file.name}", file.read_bytes())
         if join_token:
             self._put_stopped(service, JOIN_FILE, f"COMITY_JOIN_TOKEN={join_token}\n")
         elif service is NODE_SERVICE:

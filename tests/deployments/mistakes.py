@@ -92,7 +92,6 @@ class Mistakes:
             for node in HOSTS:
                 self.cluster.start(node)
             time.sleep(3)
-            self._send(0, "CONFIG SET flushall-keyspaces yes")
             self._start_backup()
             for number in range(self.seed * rounds, (self.seed + 1) * rounds):
                 self._prepare()
@@ -153,7 +152,7 @@ class Mistakes:
     def _prepare(self):
         if not self._has_keyspace("k"):
             mode = self.random.choice(("raft", "raft SHARDS 2", "chain", "primary-backup"))
-            self._send(0, f"KEYSPACE CREATE k REPLICATION {mode}")
+            self._send(0, f"KEYSPACE CREATE k REPLICATION {mode} SPAREDFROM flushdb")
             time.sleep(1)
             self._send(0, "CONFIG SET k:maxmemory 50000000")
         for part in PARTS:
@@ -314,7 +313,7 @@ class Mistakes:
     def _copy(self, at, saved, mishap):
         source, copy = self.random.choice(((0, 3), (1, 3), (2, "copy"), ("k", "copy")))
         flag, taken = ("--as", "k") if prefix_of(copy) else ("--as-database", 3)
-        options = "--at", at, *select(source), flag
+        options = "--at", at, *(select(source) if source else ("--keyspace", "default")), flag
         kinds = TYPES if prefix_of(copy) else [*TYPES, INDEX]
         wanted = only(saved, lambda item: item.part == source and item.kind in kinds)
         expected = {item._replace(part=copy): value for item, value in wanted.items()}

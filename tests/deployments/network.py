@@ -22,6 +22,7 @@ from comity.ops.transfer.connection import connection_pool
 from comity.replica import Done
 from comity.server.admin import routes as admin
 from comity.server.node import Node
+from comity.server.peers.cluster_key import needs_clear_text
 
 SECOND_NS = 1_000_000_000
 RECONNECT_NS = SECOND_NS // 4
@@ -124,7 +125,8 @@ class NodeProcess:
         if turn.links is not None:
             self.wanted_links = turn.links
         if turn.cluster_key and not self.cluster_key.is_from_settings:
-            self.cluster_key.write(turn.cluster_key)
+            in_clear = needs_clear_text(host.context.format, is_new=host.reconciler.cluster_version.is_new)
+            self.cluster_key.write(turn.cluster_key, in_clear=in_clear)
             self.cluster_key.text = turn.cluster_key
         if host.fatal is not None:
             self.kill()
@@ -147,6 +149,7 @@ class NodeProcess:
         else:
             hello = self.settings.peer, self.host.start_count, config.directory, config.formats
             shown = config.invitation, self.host.peers.progress_for(peer)
+            shown += (self.host.peers.encryption.stated_to(peer),)
             rejection = other.enter(other.host.peers.on_handshake, self.id, *hello, *shown)
         if rejection:
             self.enter(self.host.peers.on_handshake_rejected, peer, rejection)
@@ -287,7 +290,8 @@ class Network:
     def _change_members(self, node, body):
         outcomes = []
         operation = admin._parse_member_operation(body)
-        node.enter(node.host.administer, body.get("keyspace", "default"), operation, outcomes.append)
+        group, accept_loss = body.get("keyspace", "default"), body.get("accept_loss", False)
+        node.enter(node.host.administer, group, operation, outcomes.append, False, accept_loss)
         is_done = self.run_nodes(10, lambda: outcomes) and isinstance(outcomes[0], Done)
         return (200, {"done": True}) if is_done else (409, {"error": str(outcomes)})
 

@@ -79,6 +79,7 @@ class Site:
         questions = {
             "facts": lambda machine, *given: msgspec.convert(machine.facts(*given), HostFacts),
             "_probe": Machine.call_probe,
+            "front_error": Machine.front_error,
             "read": Machine.read,
             "failure_of": Machine.failure_of,
             "listening": lambda *_: nullcontext(),

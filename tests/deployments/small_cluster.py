@@ -88,6 +88,7 @@ class SmallCluster:
             node=node,
             data=str(self.directory(node)),
             encryption_key=self.master_keys.get(node, ""),
+            unencrypted=node not in self.master_keys,
             redis=f"{HOSTS[node]}:6379",
             peer=f"{HOSTS[node]}:6479",
             members=",".join(f"{each}={host}:6479/{host}:6379" for each, host in HOSTS.items()),

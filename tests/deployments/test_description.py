@@ -137,7 +137,7 @@ def test_removed_node_stays_out_and_an_outdated_directory_undoes_nothing(life):
     assert not life.machines[FOURTH].is_active(NODE)
     assert [each.id for each in described(life).members] == [1, 2, 3]
 
-    assert not comity("certs", "revoke", "node 4", "--secrets", life.secrets).returncode
+    assert not comity("certs", "revoke", "node 4", "--offline", "--secrets", life.secrets).returncode
     life.task("renew", "--within", 10_000)
     revoked, life.secrets = revoked_in(life.secrets), outdated
     forged = json.loads(life.machines[THIRD].read(HOST_COPY))

@@ -14,6 +14,7 @@ from tests.deployments.truth import call, check_keys
 
 from comity.backup.archive import Archive
 from comity.backup.errors import format_time
+from comity.backup.format import GroupManifest
 from comity.backup.targets import local_path_of, target_at
 from comity.ops.deploy.target_access import key_file
 from comity.ops.hosts.creation import create_directory
@@ -86,6 +87,39 @@ def test_fork_needs_a_choice_and_a_forged_description_is_ignored(operator):
     assert "forked" in operator.run("restore", fails=True)
     assert "tampered with; it is ignored" in operator.run("restore", "--from", operator.target)
     check_keys([FIRST], {"key-real"})
+
+
+def test_restore_keeps_the_alert_destination_and_asks_about_a_deleted_user(operator):
+    webhook = "http://127.0.0.1:1/alerts"
+    call([FIRST], "CONFIG", "SET", "comity-alert-to", webhook)
+    call([FIRST], "ACL", "SETUSER", "leaver", "on", ">left", "~*", "+@all")
+    operator.write(FIRST, "key-1")
+    at = "--at", format_time(int(1000 * time.time()))
+    time.sleep(2)
+    call([FIRST], "ACL", "DELUSER", "leaver")
+    operator.write(FIRST, "key-2")
+    assert "'leaver'" in operator.run("restore", *at, fails=True)
+    check_keys([FIRST], {"key-1", "key-2"})
+    operator.run("restore", *at, "--users", "latest")
+    check_keys([FIRST], {"key-1"})
+    assert "leaver" not in str(call([FIRST], "ACL", "USERS"))
+    assert "127.0.0.1:1" in str(call([FIRST], "CONFIG", "GET", "comity-alert-to"))
+
+
+@pytest.mark.parametrize("is_blank", [False, True])
+def test_restore_does_not_drop_the_writes_of_partial_points(operator, monkeypatch, is_blank):
+    operator.write(FIRST, "key-1")
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "comity.backup.capture.GroupManifest", lambda *args: GroupManifest(*args[:3], False, *args[4:])
+        )
+        time.sleep(5)
+        operator.write(FIRST, "key-2")
+        if is_blank:
+            operator.lose_everything()
+        assert "the backup has later writes" in operator.run("restore", fails=True)
+    operator.run("restore", "--partial")
+    check_keys([FIRST], {"key-1", "key-2"})
 
 
 def test_failed_restore_keeps_the_cluster_and_the_recorded_backup_host(operator):

@@ -6,11 +6,11 @@ import json
 import time
 from dataclasses import dataclass, field
 
-from tests.deployments.machines import BACKUP, NODE, certificate_in, own_process, revoked_in
+from tests.deployments.machines import BACKUP, FRONT, NODE, certificate_in, own_process, revoked_in
 
 from comity.node.status.verdict import HEALTHY, UNAVAILABLE, judge
 from comity.ops.backup_common import archive_at
-from comity.ops.hosts.layout import NODE_SERVICE
+from comity.ops.hosts.layout import FRONT_SERVICE, NODE_SERVICE
 from comity.ops.login import Login
 from comity.ops.node_status import NoNodeReachableError, query_members, query_reports
 from comity.ops.redis_connection import execute
@@ -39,6 +39,7 @@ class Truth:
     program: str
     gateways: dict[str, Gateway] = field(default_factory=dict)
     is_backup_wanted: bool = True
+    etcd_port: int = 0
     keys: set[str] = field(default_factory=set)
     backed_up_keys: set[str] = field(default_factory=set)
     timeouts_s: dict[str, int] = field(default_factory=dict)
@@ -133,6 +134,20 @@ def check_gateways(truth, machines):
         if gateway.has_own_key:
             keys = [each.read(f"{NODE_SERVICE.secrets}/master.key") for each in (machine, *machines.values())]
             assert keys[1:].count(keys[0]) == 1, f"shared master key: {address}"
+
+
+def check_fronts(truth, machines):
+    running = {at for at, each in machines.items() if each.is_active(FRONT)}
+    assert running == set(truth.hosts if truth.etcd_port else ()), f"wrong fronts: {sorted(running)} run"
+    for address in truth.hosts:
+        machine, wanted = machines[address], f"{address}:{truth.etcd_port}" if truth.etcd_port else ""
+        assert machine.read(f"{NODE_SERVICE.secrets}/expect-etcd") == wanted, f"unwatched front: {address}"
+        if wanted:
+            assert not machine.front_error(address, truth.etcd_port), f"broken front: {address}"
+            assert machine.started_with[FRONT] == truth.program, f"wrong program: the front of {address}"
+            for name in ("ca.crt", "node.crt", "node.key", "revoked.crl"):
+                own, nodes = (machine.read(f"{at.secrets}/{name}") for at in (FRONT_SERVICE, NODE_SERVICE))
+                assert own == nodes, f"outdated {name}: the front of {address}"
 
 
 def running_backups(machines):

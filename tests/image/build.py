@@ -1,6 +1,7 @@
 """Builds deploy/Dockerfile with buildah, on a base from debootstrap in place of the image that it names.
 
-Packages come from this machine's Debian mirror and pip index. The base stays in the cache directory.
+Packages come from this machine's Debian mirror and pip index, and Python from conda-forge. The base stays in
+the cache directory.
 """
 
 from __future__ import annotations
@@ -59,13 +60,18 @@ class Builder:
         return output_of(*self._command, *words)
 
     def _base(self) -> str:
-        """Return the name of a minimal Debian of the Dockerfile's release, which the first call creates."""
-        (release,) = re.findall(r"ARG BASE=debian:([a-z]+)", (DEPLOY / "Dockerfile").read_text())
-        name, root = f"localhost/debootstrap:{release}", self.cache / "base"
+        """Return the name of a minimal Debian with the Dockerfile's Python, which the first call creates."""
+        ((python, release),) = re.findall(r"BASE=python:(.+)-slim-(.+)", (DEPLOY / "Dockerfile").read_text())
+        name, root = f"localhost/debootstrap:{python}-{release}", self.cache / "base"
         if name not in self._buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
             shutil.rmtree(root, ignore_errors=True)
-            subprocess.run(["debootstrap", "--variant=minbase", release, root, debian_mirror()], check=True)
+            debootstrap = ["debootstrap", "--variant=minbase", "--include=ca-certificates"]
+            subprocess.run([*debootstrap, release, root, debian_mirror()], check=True)
             shutil.rmtree(root / "var/cache/apt")
+            create = ["micromamba", "create", "--yes", "--quiet", "--channel", "conda-forge", "--always-copy"]
+            prefix = ["--prefix", root / "opt/python", "--relocate-prefix", "/opt/python"]
+            subprocess.run([*create, *prefix, f"python={python}"], check=True)
+            (root / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
             container = self._buildah("from", "scratch")
             self._buildah("add", "--quiet", container, root, "/")
             self._buildah("commit", "--quiet", "--rm", container, name)

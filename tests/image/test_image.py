@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
-PROGRAMS = ("buildah", "debootstrap", "bwrap", "nsenter", "ip", "curl")
+PROGRAMS = ("buildah", "debootstrap", "micromamba", "bwrap", "nsenter", "ip", "curl")
 LONGEST_WAIT_S = 30
 """A write that waits this long has met an outage. Shorter waits are reported, because they vary with load."""
 VERIFY = ("backup", "verify", "file:///data/archive", "--encryption-key", "file:/secrets/backup.key")

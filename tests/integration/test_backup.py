@@ -44,7 +44,7 @@ def test_backup_and_survivor_recovery_restore_every_mode_and_type(
             output_of("backup", "stop", *url)
         assert json.loads(output_of("backup", "verify", *target, "--json"))["keys"]["default"] == 1
 
-        output_of("restore", *target, "--at", before, "--data", tmp_path / "new")
+        output_of("restore", *target, "--at", before, "--data", tmp_path / "new", "--unencrypted")
         with comity.open(str(tmp_path / "new" / "node-1")) as store:
             assert read_all(store.execute) == wanted
             # The token is newer than the restore point, but must not block reads.

@@ -20,6 +20,7 @@ from tests.support.waiting import until
 import comity
 from comity.chaos.cluster import Cluster
 from comity.formats.versions import SUPPORTED
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +45,8 @@ def chartered_cluster(directory: Path) -> Iterator[Cluster]:
             cluster.members,
             "--out",
             cluster.directory,
+            "--format",
+            ORIGINAL_FORMAT,
         )
         for node in cluster.nodes:
             node.command += ["--charters", str(cluster.directory)]

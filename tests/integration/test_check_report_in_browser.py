@@ -356,8 +356,10 @@ def test_values_cannot_inject_html_or_scripts(
 
 def test_empty_and_valid_histories_render(open_report: Opener, browser: webdriver.Chrome) -> None:
     open_report(History.of([]), "register")
-    assert text_of(browser, "verdict") == "Nothing was tested: no operation received a response"
-    open_report(history("0 invoke write x 1", "0 ok write x 1"), "register")
+    assert text_of(browser, "verdict") == "Nothing was tested: no operation could have failed"
+    open_report(
+        history("0 invoke write x 1", "0 ok write x 1", "0 invoke read x -", "0 ok read x 1"), "register"
+    )
     assert text_of(browser, "verdict") == "Linearizable"
     assert not browser.find_element(By.ID, "findings").is_displayed()
 

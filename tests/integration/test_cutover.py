@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 import redis
@@ -106,6 +107,7 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys, monke
         code, _, errors = run_cli(capsys, *forward, "--replace-all")
         assert (code, "has finished" in errors) == (2, True)
         assert "has finished" in refusal_on_another_machine(*forward, "--replace-all")
+        assert "finished with a cutover" in refusal_on_another_machine(*forward[:-1], "--match", "none*")
         lift, way_back = printed_commands(output)
         code, _, errors = run_cli(capsys, *way_back)
         assert (code, f"--lift {old_url}" in errors) == (2, True)
@@ -208,3 +210,48 @@ def test_resumed_import_refuses_a_source_that_has_become_empty(capsys):
         code, _, errors = run_cli(capsys, *forward, "--follow")
         assert (code, "the source is empty" in errors) == (2, True)
         assert raw_client(port=new_port).get("a") == b"1"
+
+
+@pytest.mark.parametrize("hidden", [[], ['rename-command PSYNC ""']], ids=["replicated", "scanned"])
+def test_block_and_its_lifting_outlast_a_restart_of_the_source(capsys, hidden):
+    def after_restart(check):
+        saved = (directory / "server.conf").read_text().splitlines()
+        with source_server(REDIS, *(each for each in saved if each.startswith(("min-", "notify")))) as port:
+            check(raw_client(port=port))
+
+    def rejects_writes(server):
+        assert server.config_get("notify-keyspace-events")[1] == b""
+        with pytest.raises(redis.ResponseError, match="NOREPLICAS"):
+            server.set("late", 1)
+
+    settings = "repl-diskless-sync-delay 0", "user app on >secret", *hidden
+    with source_server(REDIS, *settings) as old_port, source_server(REDIS) as new_port:
+        directory = Path(raw_client(port=old_port).config_get("dir")[1].decode())
+        old_url = f"redis://127.0.0.1:{old_port}"
+        with follower("import", old_url, "--url", f"redis://127.0.0.1:{new_port}", "--follow") as process:
+            code, output, errors = run_cli(capsys, "cutover")
+            assert (code, process.wait(10), "warning" in errors) == (0, 0, False)
+        assert "not copied: user 'app'" in output
+        after_restart(rejects_writes)
+        assert run_cli(capsys, "cutover", "--lift", old_url)[0] == 0
+        after_restart(lambda server: server.set("late", 1))
+
+
+def test_cutover_names_a_source_that_cannot_save_its_block(capsys):
+    with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, source_server(REDIS) as new_port:
+        raw_client(port=old_port).execute_command("ACL", "SETUSER", "default", "-config|rewrite")
+        with follower(
+            "import", f"redis://127.0.0.1:{old_port}", "--url", f"127.0.0.1:{new_port}", "--follow"
+        ):
+            code, _, errors = run_cli(capsys, "cutover")
+        assert (code, f"127.0.0.1:{old_port} will accept writes again" in errors) == (0, True)
+
+
+def test_import_stands_in_for_a_replica_that_the_source_demands_only_on_request(capsys):
+    settings = "repl-diskless-sync-delay 0", "min-replicas-to-write 1"
+    with source_server(REDIS, *settings) as old_port, source_server(REDIS) as new_port:
+        forward = "import", f"redis://127.0.0.1:{old_port}", "--url", f"127.0.0.1:{new_port}", "--follow"
+        code, _, errors = run_cli(capsys, *forward)
+        assert (code, "--count-as-replica" in errors) == (2, True)
+        with follower(*forward, "--count-as-replica"):
+            assert raw_client(port=old_port).set("a", 1)

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 from tests.support.real_nodes import running_node
 from tests.support.waiting import until
-from tools.fixtures.program import extract
 
-from comity.formats.versions import FIRST, SUPPORTED
+from comity.formats.versions import SUPPORTED
 
 KEPT = Path(__file__).parent / "data"
 
@@ -20,11 +19,9 @@ def test_format_1_directory_of_killed_node_opens_with_all_data(tmp_path: Path) -
     """In the fixture, some data is in the storage engine and some is only in the WAL."""
     with running_node(tmp_path) as node:
         with tarfile.open(KEPT / "format-1.tar.xz") as kept:
-            extract(kept, node.data)
-        for written in (FIRST, SUPPORTED.newest):
+            kept.extractall(node.data, filter="data")
+        for _ in range(2):
             node.start().ready()
-            assert (node.status() or {}).get("format") == written
-            assert node.call("COMITY.FINALIZE") == SUPPORTED.newest
             until("the newest format", lambda: (node.status() or {}).get("format") == SUPPORTED.newest)
             assert node.call("MGET", "flushed", "expires", "logged") == [b"3", b"4", b"5"]
             assert node.call("PEXPIRETIME", "expires") == 4102444800000

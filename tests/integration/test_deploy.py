@@ -153,6 +153,13 @@ def test_commands_of_the_operators_pages_work_as_printed(hosts: Hosts) -> None:
     with load_on(hosts, "secret", "shop") as load:
         load.wait_for_a_write()
         follow(hosts, "tls.md", "Renewal")
+        hosts.run("comity certs issue shop")
+        certified = redis_cli(
+            2, "--cert comity-secrets/user-shop.crt --key comity-secrets/user-shop.key PING"
+        )
+        assert "PONG" in hosts.run(certified)
+        follow(hosts, "tls.md", "Revocation")
+        assert "PONG" not in hosts.run(f"{certified} || true")
         follow(hosts, "stopping.md", "With comity deploy", slice(1))
         assert not processes(hosts)
         assert not hosts.process(1, "comity-backup")
@@ -245,7 +252,7 @@ def uninstall(hosts: Hosts) -> None:
 def test_each_task_survives_an_interruption_under_load(hosts: Hosts) -> None:
     package = f"--package {hosts.wheel()}"
     logins = "root@10.0.0.1 operator@10.0.0.2 root@10.0.0.3"
-    interrupted(hosts, f"install {logins} {package} --backup {BACKUP}", lambda _: hosts.process(2))
+    interrupted(hosts, f"install {logins} {package} --backup {BACKUP} --yes", lambda _: hosts.process(2))
     assert nodes(hosts).keys() == {1, 2, 3}
 
     with load_on(hosts, (hosts.directory / "comity-secrets/admin.password").read_text().strip()) as load:
@@ -349,7 +356,7 @@ def test_every_shard_serves_while_each_host_with_two_nodes_is_cut_off(tmp_path: 
     with Hosts(tmp_path, 3) as hosts:
         hosts.placeholders["WHEEL"] = str(hosts.wheel())
         [(_, install)] = commands("scaling.md", "Several nodes per machine")
-        example = hosts.run(install).splitlines()[-1]
+        (example,) = (line for line in hosts.run(install).splitlines() if "redis-cli -c" in line)
         assert "OK" in hosts.run(f"{example} SET greeting hello")
         running = all_processes(hosts)
         assert len(running) == 6
@@ -388,7 +395,7 @@ def shared_hosts(tmp_path: Path) -> Iterator[Hosts]:
     with Hosts(tmp_path) as hosts:
         hosts.placeholders["WHEEL"] = str(hosts.wheel())
         install = "install root@10.0.0.1 operator@10.0.0.2 root@10.0.0.3 --package WHEEL --nodes-per-host 2"
-        interrupted(hosts, f"{install} --backup {BACKUP}", lambda _: hosts.process(2))
+        interrupted(hosts, f"{install} --backup {BACKUP} --yes", lambda _: hosts.process(2))
         as_admin(hosts, 1, lambda each: each.set("k", "v"), db=1)
         yield hosts
         hosts.print_journals()

@@ -16,7 +16,8 @@ def test_tool_installs_configures_and_restores_a_host_of_the_other_release(tmp_p
         old, new = hosts.wheel(LAST), hosts.wheel()
         tool, package = (f"comity-{LAST}", new) if tool_is_old else ("comity", old)
         hosts.run(
-            f"{tool} deploy install root@10.0.0.1 --package {package} --backup file:///var/backups/comity"
+            f"{tool} deploy install root@10.0.0.1 --package {package} --yes "
+            "--backup file:///var/backups/comity"
         )
         hosts.run(f"{tool} cli SET kept value && {tool} status")
 

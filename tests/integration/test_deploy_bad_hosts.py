@@ -15,7 +15,7 @@ pytestmark = [
 
 def test_practice_stop_and_start_finish_what_they_can(tmp_path):
     with Hosts(tmp_path, 3) as hosts:
-        options = f"--package {hosts.wheel()} --backup file:///var/backups/comity"
+        options = f"--package {hosts.wheel()} --backup file:///var/backups/comity --yes"
         hosts.run(f"comity deploy install root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 {options}")
         hosts.run("comity cli KEYSPACE CREATE carts REPLICATION gossip && comity cli SET key value")
 

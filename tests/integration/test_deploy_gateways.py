@@ -1,4 +1,4 @@
-"""Gateways under real systemd, from a release without roles through an upgrade, a renewal and a restore."""
+"""Gateways under real systemd, from the last release through an upgrade, a renewal and a restore."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.releases.old_sources import SEVENTH as WITHOUT_ROLES
+from tests.releases.old_sources import LAST
 from tests.support.hosts import Hosts, can_run, wait_for_the_backup
 from tests.support.waiting import until
 
@@ -70,8 +70,8 @@ def roles(hosts: Hosts) -> list[str]:
 
 
 def install_the_release_with_a_gateway(hosts: Hosts) -> None:
-    wheel, comity, at = hosts.wheel(WITHOUT_ROLES), f"comity-{WITHOUT_ROLES}", f"10.0.0.{OLD_GATEWAY}"
-    options = f"--package {wheel} --backup file:///var/backups/comity"
+    wheel, comity, at = hosts.wheel(LAST), f"comity-{LAST}", f"10.0.0.{OLD_GATEWAY}"
+    options = f"--package {wheel} --backup file:///var/backups/comity --yes"
     hosts.run(f"{comity} deploy install root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 {options}")
     hosts.install(OLD_GATEWAY, wheel)
     hosts.run(f"{comity} certs issue 4={at}")
@@ -79,7 +79,7 @@ def install_the_release_with_a_gateway(hosts: Hosts) -> None:
         1
     ]
     hosts.run(f"comity-secrets/node-4/install.sh --join-token {token} root@{at}")
-    hosts.run(f"{comity} deploy renew")  # It waits for the gateway, and describes it like a server.
+    hosts.run(f"{comity} deploy renew")  # It waits for the gateway.
 
 
 def test_gateways_never_vote_and_get_no_values_after_the_move(hosts: Hosts) -> None:

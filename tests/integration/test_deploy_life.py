@@ -63,7 +63,7 @@ def lose_everything_but_the_target(hosts: Hosts) -> None:
 
 def test_first_copy_of_the_secrets_restores_every_key_and_setting(hosts: Hosts) -> None:
     keys: list[str] = []
-    options = f"--package {hosts.wheel(LAST)} --backup file:///var/backups/comity"
+    options = f"--package {hosts.wheel(LAST)} --backup file:///var/backups/comity --yes"
     hosts.run(f"comity-{LAST} deploy install {NODES} {options} && cp -a comity-secrets first-copy")
     hosts.on(2, """sed -i '1i labels = "zone=by-hand"' /etc/comity.toml""")
     write(hosts, keys)

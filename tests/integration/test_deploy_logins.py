@@ -82,7 +82,9 @@ def test_installer_arrives_through_any_login(tmp_path, stand_in):
     with pytest.raises(HostError, match=r"^on 127.0.0.1: install.sh: run this as root.*HOST\]$"):
         HOST.install(tmp_path / "folder", join_token="1.ab")
     by_hand = subprocess.run(
-        [tmp_path / "folder/install.sh", HOST.destination], capture_output=True, check=False
+        [tmp_path / "folder/install.sh", "--join-token", "1.ab", HOST.destination],
+        capture_output=True,
+        check=False,
     )
     assert b"install.sh: run this as root" in by_hand.stderr
     assert not (tmp_path / "copy").exists()

@@ -1,5 +1,6 @@
 """The check of a backup's target, and the versions that pip installs. The host is a folder."""
 
+import ast
 import os
 import re
 import shutil
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from contextlib import nullcontext
 from importlib.metadata import requires
 from pathlib import Path
 
@@ -103,7 +105,7 @@ esac"""
     write(tmp_path / "python", python, 0o755)
 
     def run(_, script, *arguments, stdin=b""):
-        script = script.replace("    find_python\n", f"python={tmp_path}/python\n")
+        script = script.replace("find_python() {", f"find_python() {{ python={tmp_path}/python; return")
         moved = [re.sub("^/", f"{tmp_path}/", each) for each in arguments]
         command = ["sh", "-ec", f"sync() {{ :; }}; systemctl() {{ :; }}; {script}", "sh", *moved]
         return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout.decode()
@@ -136,7 +138,36 @@ def test_python_is_found_behind_one_that_the_services_cannot_see(tmp_path, shims
         check=False,
     )
     assert done.stdout.strip() == (str(usual) if has_another else "")
-    assert ("install Python" in done.stderr) != has_another
+    assert (done.returncode == 0) == has_another
+
+
+@pytest.mark.parametrize("name", ["probe.py", "agent_program.py", "settings_probe.py"])
+def test_programs_for_a_host_have_the_syntax_of_its_older_python(name):
+    source = Path(programs.__file__).with_name("remote").joinpath(name).read_text()
+    ast.parse(source, feature_version=(3, 11) if name == "settings_probe.py" else (3, 7))
+
+
+@pytest.mark.parametrize("minors", [(11,), (15,), (11, 14)])
+def test_release_is_refused_unless_the_host_has_its_python(tmp_path, monkeypatch, minors):
+    for name, minor in zip(("python3", "python3.14"), minors, strict=False):
+        pretend = f"import ensurepip, sys, venv; sys.version_info = (3, {minor})"
+        write(tmp_path / name, f'#!/bin/sh\nexec {sys.executable} -I -S -c "{pretend}; $4"', 0o755)
+    for name in ("readlink", "sed", "tail", "head", "cat", "tr", "df", "awk", "ls"):
+        (tmp_path / name).symlink_to(shutil.which(name))
+
+    def run(_, script, *arguments, stdin=b""):
+        script = script.replace("/home/* | /root/* | /tmp/*", "none").replace("=/etc/", f"={tmp_path}/")
+        command = ["/bin/sh", "-ec", script, "sh", *arguments]
+        return subprocess.check_output(command, env={"PATH": str(tmp_path)}, text=True)
+
+    monkeypatch.setattr(Host, "run", run)
+    monkeypatch.setattr(programs, "RELEASE_BYTES", 0)
+    write_wheel(tmp_path, "comity", 1)
+    release = programs.Release.at(tmp_path)
+    found = programs.survey(HOST, release)
+    programs.check(HOST, found)  # A rollback installs nothing.
+    with nullcontext() if 14 in minors else pytest.raises(CommandError, match=r"has no Python 3\.14"):
+        programs.check(HOST, found, release)
 
 
 def write_wheel(folder: Path, name: str, version: int, metadata: str = "", constraints: str = "") -> None:
@@ -185,7 +216,7 @@ def test_environment_without_its_python_is_rebuilt_and_still_names_its_extras(tm
     assert (found.selects(found.selected), found.has_release) == (True, True)
 
 
-def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_suits_every_patch_release():
+def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_has_it():
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project, shipped = (
         settings["project"],
@@ -194,12 +225,11 @@ def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_suits_every_patch_rel
     (lock,) = [(ROOT / name).read_text() for name, path in shipped.items() if path == programs.CONSTRAINTS]
     assert set((ROOT / "requirements.lock").read_text().splitlines()) <= set(lock.splitlines())
 
-    def needed(patch: int, *extras: str) -> set[str]:
-        python = {"python_full_version": f"3.{sys.version_info.minor}.{patch}"}
+    def needed(*extras: str) -> set[str]:
         own = [line for extra in extras for line in project["optional-dependencies"][extra]]
         found, pending = set(), [(line, "") for line in project["dependencies"] + own]
         for line, extra in pending:
-            if not (each := Requirement(line)).marker or each.marker.evaluate(python | {"extra": extra}):
+            if not (each := Requirement(line)).marker or each.marker.evaluate({"extra": extra}):
                 found.add(canonicalize_name(each.name))
                 pending += [
                     (more, name) for more in requires(each.name) or () for name in each.extras or [""]
@@ -207,5 +237,5 @@ def test_wheel_pins_all_that_a_host_needs_and_a_wheelhouse_suits_every_patch_rel
         return found
 
     pinned = {canonicalize_name(Requirement(line).name) for line in lock.splitlines()}
-    assert needed(0, "backup", "etcd", "postgresql") <= pinned
-    assert needed(0, "backup") <= needed(99, "wheelhouse")
+    assert needed("backup", "etcd", "postgresql") <= pinned
+    assert needed("backup") <= needed("wheelhouse")

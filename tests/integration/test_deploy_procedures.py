@@ -9,7 +9,7 @@ from tests.support.runbooks import commands
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(not can_run(), reason="needs root, systemd-nspawn, sshd and sudo")
-INSTALL = "comity deploy install {} --package WHEEL --backup file:///var/backups/comity"
+INSTALL = "comity deploy install {} --package WHEEL --backup file:///var/backups/comity --yes"
 
 
 def redis_cli(hosts, user, password, words):

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.releases.old_sources import LAST
 from tests.support.hosts import Hosts, can_run, wait_for_the_backup
 from tests.support.runbooks import commands
 from tests.support.waiting import until
@@ -23,7 +24,7 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not can_run(), reason="needs root, systemd-nspawn, sshd and sudo"),
 ]
-RELEASE, RELEASE_VERSION = "109c340b", "0.3.0"
+RELEASE, RELEASE_VERSION = LAST, "0.8.0"
 BACKUP = "file:///var/backups/comity"
 MAX_PAUSE_S = 10
 
@@ -41,7 +42,7 @@ def install_by_the_released_page(hosts: Hosts) -> None:
     for host in (1, 2, 4):
         hosts.install(host, wheel)
     shutil.copy(wheel, hosts.root(3) / "root")
-    hosts.on(3, f"python3 -m venv /srv/kv && /srv/kv/bin/pip install -q ./{wheel.name}")
+    hosts.on(3, f"python3.14 -m venv /srv/kv && /srv/kv/bin/pip install -q ./{wheel.name}")
     hosts.on(3, "cp /srv/kv/bin/comity /usr/local/bin")
     hosts.run(f"comity-{RELEASE} init --at 1=10.0.0.1 --at 2=10.0.0.2 --at 3=10.0.0.3 --backup {BACKUP}")
     for host in (1, 2, 3):
@@ -238,7 +239,7 @@ def test_flush_is_undone_and_the_cluster_is_restored(hosts: Hosts) -> None:
 
 def test_manual_procedures_work_on_an_installed_cluster(hosts: Hosts) -> None:
     nodes = "root@10.0.0.1 root@10.0.0.2 root@10.0.0.3"
-    hosts.run(f"comity deploy install {nodes} --package {hosts.wheel()} --backup {BACKUP}")
+    hosts.run(f"comity deploy install {nodes} --package {hosts.wheel()} --backup {BACKUP} --yes")
     hosts.run("comity cli SET a value-1")
     restore_by_hand(hosts)
     recover_by_the_page(hosts)

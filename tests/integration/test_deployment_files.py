@@ -73,7 +73,7 @@ def test_secure_pods_survive_a_rolling_restart_and_serve_gossip_without_a_majori
     pods = deployment.pods
     assert pods[0].status("readinessProbe", "/health") == 401
     assert pods[0].exec("ls", "/secrets").split() == [
-        *("ca.crt", "cluster.key", "encryption.key", "node.crt", "node.key", "users.acl")
+        *("ca.crt", "cluster.key", "encryption.key", "node.crt", "node.key", "revoked.crl", "users.acl")
     ]
     assert deployment.call("KEYSPACE CREATE carts REPLICATION gossip", "SET order paid") == ["OK", "True"]
     backup = deployment.kubernetes.create_pod("Deployment", "comity-backup")
@@ -146,13 +146,14 @@ def test_pod_with_a_lost_volume_gets_no_clients_until_it_is_rebuilt(engine: Engi
     assert rebuild.process.returncode == 0
     deployment.wait_until_all_are_ready()
 
-    revoke = ["certs", "revoke", "node 3", "--secrets", str(kubernetes.authority)]
+    revoke = ["certs", "revoke", "node 3", "--offline", "--secrets", str(kubernetes.authority)]
     subprocess.run([sys.executable, "-m", "comity", *revoke], check=True)
+    signature = (kubernetes.authority / "revoked.crl").read_text().splitlines()[-3]
     kubernetes.apply_secrets("--namespace", "shop")
     pods[0].delete()
     deployment.create(0).publish_name()
     deployment.wait_until_all_are_ready()
-    assert pods[0].succeeds("test", "-e", "/secrets/revoked.crl")
+    assert pods[0].succeeds("grep", "-qF", signature, "/secrets/revoked.crl")
     pods[1].delete()
     assert deployment.call("GET order", "SET order sent") == ["paid", "True"]
 

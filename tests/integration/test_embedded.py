@@ -32,13 +32,15 @@ def test_data_persists_across_reopen(tmp_path: Path) -> None:
             None,
         ]
         assert store.delete("a", "b", "none") == 2
-        assert store.expire("c", 100_000)
-        assert not store.expire("none", 100_000)
+        assert store.expire("c", milliseconds=100_000)
+        assert not store.expire("none", milliseconds=100_000)
         assert 90_000 < store.execute("PTTL", "c") <= 100_000
         assert store.expire("c", seconds=60)
         assert 50_000 < store.execute("PTTL", "c") <= 60_000
         with pytest.raises(TypeError, match="either seconds or milliseconds"):
-            store.expire("c", 1, seconds=1)
+            store.expire("c", milliseconds=1, seconds=1)
+        with pytest.raises(TypeError, match="name the unit"):
+            store.expire("c", 60)
         assert store.get("gone") is None
 
 

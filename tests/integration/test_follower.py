@@ -196,7 +196,7 @@ def test_promotion_sends_the_libraries_of_a_last_point_without_changed_keys(sour
     duties.can_promote = True
     duties.stop_at_last_point = lambda: source.store.load_library(LIBRARY.encode())
     with following(source, socket_path, duties) as (follower, _):
-        follower.submit(Ending(is_promotion=True))
+        follower.submit(Ending(is_promotion=True, is_forced=True))  # This source still shows signs of life.
         follower.run()
     assert destination.fcall("one", 0) == 1
 

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 import redis
+from tests.support.cli_output import run_in_process
 from tests.support.waiting import until
 
 import comity
@@ -23,7 +24,8 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
         cluster.start()
         cluster.change("KEYSPACE", "CREATE", "orders", "SHARDS", "4")
         endpoint, data = network.endpoint(4), cluster.directory / "node-4"
-        command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+        command = serve_command(endpoint, cluster.endpoints, data, "rocksdb")
+        command += ["--gateway", "--with-database-0"]
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
         try:
             gateway.start()
@@ -64,7 +66,8 @@ def test_gateway_holds_a_stock_client_through_an_outage_but_not_comitys_own() ->
     with Cluster(1, network=network) as cluster:
         cluster.start()
         endpoint, data = network.endpoint(2), cluster.directory / "node-2"
-        command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+        command = serve_command(endpoint, cluster.endpoints, data, "rocksdb")
+        command += ["--gateway", "--with-database-0"]
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
         stock = redis.Connection(host="127.0.0.1", port=endpoint.redis_port, db=1, socket_timeout=30)
         try:
@@ -94,9 +97,10 @@ def test_wiped_gateway_serves_again_and_stores_no_value_of_an_isolated_database(
         endpoint, data = network.endpoint(2), cluster.directory / "node-2"
         command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
+        url = f"redis://{cluster.node(1).endpoint.redis_address}"
+        addresses = endpoint.peer_address, endpoint.redis_address
 
         def run(*words: str) -> str:
-            url = f"redis://{cluster.node(1).endpoint.redis_address}"
             return subprocess.check_output([sys.executable, "-m", "comity", *words, "--url", url], text=True)
 
         def push() -> int:
@@ -109,6 +113,13 @@ def test_wiped_gateway_serves_again_and_stores_no_value_of_an_isolated_database(
             return any(b"a-private-value" in path.read_bytes() for path in data.rglob("*") if path.is_file())
 
         try:
+            gateway.start()
+            until("the refusal", lambda: "it would store all of database 0" in gateway.output(), 30)
+            gateway.kill()
+            refused = run_in_process("member", "add", "--gateway", 2, endpoint.peer_address, "--url", url)
+            assert (refused.returncode, "keyspace isolate" in refused.stderr) == (1, True), refused.stderr
+            assert list(cluster.node(1).status()["addresses"]) == ["1"]
+            run("member", "add", "--gateway", "--with-database-0", "2", *addresses)
             assert push() == 1
             assert " gateway " in run("member", "list")
             assert run("keyspace", "isolate").startswith("isolated")

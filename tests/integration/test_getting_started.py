@@ -32,7 +32,7 @@ IMPORTING = "docs/getting-started/importing-data.md"
 RESHARDING = "docs/developing/cluster-clients.md"
 TESTING = "docs/developing/testing.md"
 ETCD_RECIPES = "docs/getting-started/migrating-from-etcd.md"
-"""tests/unit/client/test_etcd_recipes.py runs these."""
+"""tests/chaos/test_etcd_applications.py follows its steps, and test_etcd_recipes.py runs its lock."""
 PAGES = [
     "README.md",
     *sorted(
@@ -48,7 +48,7 @@ NOT_RUN = {
     # The start of a command: why it cannot run here, and the file that covers it.
     "git clone ": ("needs the repository's URL", "tools/check_install.py"),
     "cd comity": ("needs the clone", "tools/check_install.py"),
-    "python3 -m venv ": ("belongs to the installation", "tools/check_install.py"),
+    "python3.14 -m venv ": ("belongs to the installation", "tools/check_install.py"),
     ". .venv/bin/activate": ("belongs to the installation", "tools/check_install.py"),
     "pip install ": ("needs a package index", "tools/check_install.py"),
     "make up": ("installs packages and stays in the foreground", "tests/integration/test_make_up.py"),

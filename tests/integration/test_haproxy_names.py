@@ -10,7 +10,6 @@ import socket
 import socketserver
 import ssl
 import struct
-import subprocess
 import threading
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -20,10 +19,11 @@ from benchmarks.haproxy import haproxy
 from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
+from comity.server.pki_dir import create_pki_directory
 
 pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, ("haproxy", "unshare", "openssl"))),
-    reason="needs root, haproxy, unshare and openssl",
+    os.geteuid() != 0 or not all(map(shutil.which, ("haproxy", "unshare"))),
+    reason="needs root, haproxy and unshare",
 )
 
 NAMES = ("one.example", "two.example", "three.example")
@@ -37,11 +37,10 @@ class Site:
         self.prefix = f"127.{os.getpid() // 256 % 250 + 1}.{os.getpid() % 256}."
         self.port, self.redis_port, self.admin_port = free_ports(3)
         self.records, self.failure, self.questions = {}, NO_SUCH_NAME, Counter()
-        self.certificate, key = directory / "node.crt", directory / "node.key"
-        request = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=node"]
-        subprocess.run([*request, "-out", self.certificate, "-keyout", key], check=True, capture_output=True)
+        self.pki, _ = create_pki_directory(directory / "secrets", "comity", {1: []})
+        self.certificate, node = self.pki.path / "ca.crt", self.pki.path / "node-1"
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.tls.load_cert_chain(self.certificate, key)
+        self.tls.load_cert_chain(node / "node.crt", node / "node.key")
         self._serve(socketserver.UDPServer((self.prefix + "53", 53), self._answer_question))
 
     def _serve(self, server):
@@ -118,6 +117,15 @@ def test_haproxy_loads_without_a_name_and_follows_it_when_it_appears_and_moves(s
     for number in (1, 11):
         site.records[NAMES[0]] = site.node(number)
         site.wait_for_route(site.records[NAMES[0]])
+
+
+def test_haproxy_sends_nothing_to_a_revoked_node(site):
+    site.records[NAMES[0]] = site.node(1)
+    site.pki.revoke("node 1")
+    site.start_haproxy()
+    until("a refusal", lambda: "Layer6 invalid response" in (site.directory / "haproxy.log").read_text())
+    with suppress(OSError):
+        assert not site.route()
 
 
 def test_haproxy_keeps_the_latest_address_while_dns_fails(site):

@@ -24,9 +24,11 @@ from comity.formats.errors import FormatError
 from comity.ops.importer import file_source
 from comity.ops.importer.aof import scratch
 from comity.ops.importer.file_source import import_file
+from comity.ops.importer.guard import Guard
 from comity.ops.transfer.servers import source_options
 from comity.ops.transfer.target import Target
 from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.listpack import encode_listpack
 from comity.store.rdb.writing import length, string
 
 PAST_MS = 1_600_000_000_000
@@ -48,7 +50,7 @@ class Destination:
     def load(self, path, **options):
         """Import a file, and return the reason for each rejection."""
         with closing(Target(source_options(f"unix://{self.socket}"), **options)) as target:
-            import_file(path, target, lambda size: None)
+            import_file(path, target, lambda size: None, Guard(target, overwrites=True))
             target.verify()
             assert not target.report.different
             return {each.key: each.reason for each in target.report.rejections()}
@@ -80,8 +82,8 @@ def aof(text):
     return b"".join(encoded(command.encode().split()) for command in text.split(";"))
 
 
-def rdb(*records):
-    data = b"REDIS0014" + b"".join(records) + b"\xff"
+def rdb(*records, version=14):
+    data = b"REDIS%04d" % version + b"".join(records) + b"\xff"
     return data + crc64(data).to_bytes(8, "little")
 
 
@@ -154,7 +156,8 @@ def test_damaged_file_is_rejected_before_anything_is_written(destination, saved,
 @pytest.mark.parametrize("tail", [b"", aof("PING")])
 def test_unsupported_types_are_listed_and_the_rest_arrives(destination, saved, dry_run, tail):
     array = b"\x1c\3arr\2\1\1\0\3\1x\1\1" + bytes(8)
-    data = rdb(b"\xf7" + MODULE_VALUE, b"\7\6series" + MODULE_VALUE, array, record(b"a", b"1")) + tail
+    empty_module_data = b"\xf7" + MODULE_VALUE[:9] + b"\2\1\2\0\0"
+    data = rdb(empty_module_data, b"\7\6series" + MODULE_VALUE, array, record(b"a", b"1")) + tail
     assert destination.load(saved(data), dry_run=dry_run) == {
         b"series": "the module type TSS-DBTKA is not supported",
         b"arr": "the array type is not supported",
@@ -404,3 +407,64 @@ def test_forms_that_only_an_aof_may_have_are_replayed(destination, saved):
     assert run("XLEN", "t") == 1
     assert run("HPEXPIRETIME", "h", "FIELDS", 3, "FIELDS", "g", "EX") == [FAR_MS, -1, FAR_MS + 1]
     assert 8000 < run("HTTL", "h", "FIELDS", 1, "later")[0] <= 9000
+
+
+def packed(*elements):
+    return string(encode_listpack(list(elements)))
+
+
+def listed(*items):
+    return b"".join(map(string, items))
+
+
+def test_compact_hashes_arrive_as_ordinary_ones_from_a_snapshot_and_from_commands(destination, saved):
+    names = [b"field%d" % number for number in range(20_000)]
+    snapshot = rdb(
+        b"\xf2\7\2" + listed(b"age", b"name"),
+        b"\xf2\0" + length(len(names)) + listed(*names),
+        b"\xfc" + FAR_MS.to_bytes(8, "little") + b"\x1e\1a" + packed(7, 40, b"Ann"),
+        b"\x20\1b\7\xc0\x28" + string(b"Ann"),
+        record(b"plain", b"1"),
+        b"\x20\5large\0" + listed(*names),
+        version=15,
+    )
+    payloads = {
+        b"c": b"\x1d\0" + packed(b"age", b"name") + packed(7, 40, b"Ann"),
+        b"d": b"\x1d\1\2" + listed(b"age", b"name") + packed(7, 40, b"Ann"),
+        b"e": b"\x1f\0" + packed(b"age", b"name") + listed(b"40", b"Ann"),
+        b"f": b"\x1f\1\2" + listed(b"age", b"name", b"40", b"Ann"),
+        b"short": b"\x1f\1\2" + listed(b"age", b"name", b"40"),
+    }
+    commands = [[b"RESTORE", key, b"0", each + b"\x0f\0" + bytes(8)] for key, each in payloads.items()]
+    client = destination.client()
+    for tail, keys, rejected in (b"", "ab", []), (b"".join(map(encoded, commands)), "abcdef", [b"short"]):
+        client.flushall()
+        assert list(destination.load(saved(snapshot + tail))) == rejected
+        assert [client.hgetall(key) for key in keys] == [[b"age", b"40", b"name", b"Ann"]] * len(keys)
+        assert (client.pexpiretime("a"), client.pexpiretime("b"), client.get("plain")) == (FAR_MS, -1, b"1")
+        assert (client.hlen("large"), client.hget("large", names[-1])) == (len(names), names[-1])
+
+
+@pytest.mark.parametrize(
+    ("records", "version", "message"),
+    [
+        (b"\x20\1k\7\1v", 15, "template 7 is not defined"),
+        (b"\xf2\7\1\1a\xf2\7\1\1b", 15, "defined twice"),
+        (b"\xf2\7\1\1a\x1e\1k" + packed(7, 1, 2), 15, "one value for each"),
+        (b"\xf2\7\2\1a\1a\x1e\1k" + packed(7, 1, 2), 15, "one value for each"),
+        (b"\x1e\1k" + packed(), 15, "template's ID"),
+        (b"\x1f\1k\1\1\1a\1v", 9, "unknown RDB type 31"),
+        (b"\x22\1k" + bytes(8) + packed(b"member", FAR_MS), 17, "unknown RDB type 34"),
+    ],
+)
+def test_file_with_a_value_that_cannot_be_understood_imports_nothing(
+    destination, saved, records, version, message
+):
+    with pytest.raises(FormatError, match=message):
+        destination.load(saved(rdb(record(b"first", b"1"), records, version=version)))
+    assert destination.strings() == {}
+
+
+def test_member_ttls_of_keydb_are_reported(destination, saved):
+    data = rdb(b"\2\1s\1\1m", b"\xfa" + listed(b"keydb-subexpire-key", b"m"), version=9)
+    assert list(destination.load(saved(data))) == [b"member TTLs"]

@@ -13,10 +13,12 @@ from comity.cli.import_report import problem_lines
 from comity.formats.resp import as_mapping
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.ops.diff import comparison
+from comity.ops.errors import CommandError
 from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.guard import Guard
 from comity.ops.importer.indexes import IndexSpec
 from comity.ops.importer.indexes.copier import IndexCopier, _read
 from comity.ops.importer.indexes.extras import IndexExtras
@@ -64,13 +66,13 @@ def stores(opened):
     return opened
 
 
-def run_import(source, destination, **options):
+def run_import(source, destination, overwrites=True, **options):
     with (
         closing(SourceServers(source.options)) as servers,
         closing(Target(destination.options, **options)) as target,
     ):
         servers.discover()
-        list(LiveImport(servers, target, lambda count: None).passes(5))
+        list(LiveImport(servers, target, lambda count: None, Guard(target, overwrites=overwrites)).passes(5))
         assert not target.report.changing
         return {each.key: each.reason for each in target.report.rejections()}
 
@@ -89,6 +91,17 @@ def test_diff_finds_indexes_that_are_missing_or_defined_otherwise(stores, capsys
         "search index other in database 0: the definition differs",
         "search index missing in database 3: only in A",
     ]
+
+
+@pytest.mark.parametrize("change", ["FT.ALTER i SCHEMA ADD b TAG", "FT.ALIASUPDATE a j", "FT.ALIASADD b i"])
+def test_repeated_import_keeps_an_index_that_the_destination_has_changed(stores, change):
+    source, destination = stores
+    for command in ("FT.CREATE i SCHEMA a TAG", "FT.CREATE j SCHEMA a TAG", "FT.ALIASADD a i"):
+        source(command)
+    assert run_import(*stores, overwrites=False) == run_import(*stores, overwrites=False) == {}
+    destination(change)
+    with pytest.raises(CommandError, match="--overwrite"):
+        run_import(*stores, overwrites=False)
 
 
 def test_live_import_creates_and_replaces_indexes_and_keeps_the_others(stores):
@@ -169,18 +182,24 @@ def test_indexes_that_vanish_in_a_restart_of_the_source_stay_until_the_cutover(s
         assert destination("FT._LIST") == []
 
 
-def test_synonyms_are_rejected_and_what_cannot_be_listed_gets_a_warning(stores):
-    replies = {b"FT.SYNDUMP": [b"movie", [b"1"], b"film", [b"1"]]}
+def test_synonyms_and_aliases_that_cannot_be_listed_are_rejected(stores):
+    replies = {
+        b"FT.SYNDUMP": [b"movie", [b"1"], b"film", [b"1"]],
+        b"FT.ALIASADD": redis.ResponseError("wrong arity"),
+    }
     module = SimpleNamespace(is_comity=False, masters=[None], call=lambda _, __, words: replies[words[0]])
     with closing(Target(stores[1].options)) as target:
         extras, indexes = IndexExtras(module, target), {(0, b"v1"): IndexSpec((b"SCHEMA", b"t", b"TEXT"))}
         extras.report(indexes)
-        synonyms, _ = problem_lines(target.report)
-        assert "movie, film" in synonyms
-        replies |= {b"FT.SYNDUMP": []}
+        aliases, synonyms, _ = problem_lines(target.report)
+        assert ("cannot list" in aliases, "movie, film" in synonyms) == (True, True)
+        replies[b"FT.SYNDUMP"] = redis.ResponseError("NOPERM")
+        extras.report(indexes)
+        assert target.report.rejected_count == 2
+        replies = dict.fromkeys(replies, redis.ResponseError("unknown command"))
         extras.report(indexes)
         assert target.report.is_complete
-        assert "lack aliases or phonetic" in next(problem_lines(target.report))
+        assert "lack phonetic" in next(problem_lines(target.report))
 
 
 def test_document_of_a_running_source_is_rejected_if_an_integer_would_be_rounded(stores, monkeypatch):
@@ -240,7 +259,9 @@ def test_indexes_that_redis_lists_in_every_database_belong_to_the_first():
             [SEARCH_INDEXES, SEARCH_ALIAS + b"a", SEARCH_ALIAS + b"b"],
         ),
         ("ft_index0", b"\2\0", []),
-        ("scdtype00", b"\2\1", []),
+        ("scdtype00", b"\2\0", []),
+        ("scdtype00", b"\2\1\5\1d", [b"data of module type scdtype00"]),
+        ("GearsType", b"\2\0\5\4code", [b"data of module type GearsType"]),
     ],
 )
 def test_file_with_indexes_reports_them(module, fields, lost):

@@ -226,7 +226,7 @@ def test_server_is_not_imported_into_itself_but_into_another_of_its_databases(ru
         assert "cannot tell" in run_import(url(replica), destination=url(new, "blind"))[1]
     assert "cannot tell" in run_import(url(new, "both"))[1]
     assert "are the same data; name" in run_import(url(new, "both"), "--match", "list*")[1]
-    assert run_import(f"{url(new)}/0", destination=f"{url(new)}/1")[0] == 0
+    assert run_import(url(new), "--database", "0", destination=f"{url(new)}/1")[0] == 0
     assert contents(server) == contents(raw_client(port=new, db=1)) == before
 
 

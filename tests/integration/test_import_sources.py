@@ -11,6 +11,7 @@ from tests.support.import_sources import FAR_MS, LIBRARY, contents, fill, raw_cl
 from tests.support.reference_server import server_program
 
 import comity
+from comity.ops.importer.guard import Guard
 from comity.ops.importer.live_source import LiveImport
 from comity.ops.transfer.servers import SourceServers, source_options
 from comity.ops.transfer.target import Target
@@ -47,7 +48,9 @@ def run_import(url, store, after_pass=lambda number: None, master="", **options)
         target_for(store, **options) as target,
     ):
         servers.discover()
-        for number, _ in enumerate(LiveImport(servers, target, lambda count: None).passes(10), 1):
+        for number, _ in enumerate(
+            LiveImport(servers, target, lambda count: None, Guard(target, overwrites=True)).passes(10), 1
+        ):
             after_pass(number)
         target.verify()
         assert not target.report.different
@@ -280,7 +283,7 @@ def test_number_in_the_destination_url_never_skips_a_database_with_exit_code_0(c
         source, url = f"redis://127.0.0.1:{old}", f"redis://127.0.0.1:{new}"
 
         code, _, err = run_cli(capsys, "import", source, "--url", f"{url}/3")
-        assert (code, raw_client(port=new, db=3).keys()) == (1, [b"key0"])
+        assert (code, raw_client(port=new, db=3).keys()) == (2, [])
         assert "other databases (2)" in err
         assert not run_cli(capsys, "import", source, "--url", f"{url}/3", "--database", "0")[0]
 

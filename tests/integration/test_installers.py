@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 from tests.support.hosts import Hosts, can_run
 from tests.support.runbooks import BY_HAND, commands
 from tests.support.waiting import until
@@ -58,7 +59,8 @@ def test_manual_steps_deploy_a_cluster_with_a_backup_and_replace_a_node(tmp_path
         hosts.on(3, "systemctl stop comity")
         follow("Replacing a node by hand")
         assert hosts.process(1) == process
-        assert (hosts.root(1) / "etc/comity-secrets/revoked.crl").exists()
+        installed = (hosts.root(1) / "etc/comity-secrets/revoked.crl").read_bytes()
+        assert len(x509.load_pem_x509_crl(installed)) == 1
         token = hosts.placeholders["TOKEN"].encode()
         assert not [path for path, data in hosts.files(4).items() if token in data]
         assert token not in (hosts.directory / "ssh.log").read_bytes()
@@ -109,8 +111,8 @@ def test_installer_updates_certificates_but_keeps_what_belongs_to_the_host(hosts
     certs.issue("1001=10.0.0.1", hosts.directory / "ours")
     install("ours/node-1001")
     assert "is node 1001, not node 1" in install("ours/node-1", fails=True)
-    changed = {path.name for path, data in hosts.files(1).items() if before[path] != data}
-    assert changed == {"node.crt", "node.key", "installed-id"}
+    changed = {path.name for path, data in hosts.files(1).items() if before.get(path) != data}
+    assert changed == {"node.crt", "node.key", "installed-id", "revoked.crl"}
 
 
 def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
@@ -128,17 +130,17 @@ def test_outdated_folder_undoes_no_renewal_or_revocation(hosts: Hosts) -> None:
     assert "newer certificate" in install("copy", fails=True)
 
     certs.renew(copy, 400)
-    certs.revoke("node 2", ours)
+    certs.revoke("node 2", ours, offline=True)
     shutil.copy(ours / "revoked.crl", root / "etc/comity-secrets")  # The manual allows this too.
     before = hosts.files(1)
     assert "does not revoke" in install("copy", fails=True)
-    certs.revoke("node 3", copy)  # This list is newer and as long, but lacks node 2.
+    certs.revoke("node 3", copy, offline=True)  # This list is newer and as long, but lacks node 2.
     assert "does not revoke" in install("copy", fails=True)
     assert hosts.files(1) == before
 
     install("ours")
     assert (root / "etc/comity-secrets/revoked.crl").stat().st_uid != 0
-    certs.revoke("node 3", ours)
+    certs.revoke("node 3", ours, offline=True)
     (root / "etc/comity-secrets/node.crt").write_text("damaged")
     install("ours")
     for name in ("node.crt", "revoked.crl"):
@@ -153,7 +155,7 @@ def test_folder_with_an_expired_or_revoked_certificate_installs_nothing(hosts: H
         init(ours, ["1=10.0.0.1"])
     assert "has expired" in hosts.run(install, fails=True)
     certs.renew(ours)
-    certs.revoke("node 1", ours)
+    certs.revoke("node 1", ours, offline=True)
     assert "is revoked" in hosts.run(install, fails=True)
     assert not list(hosts.root(1).glob("etc/comity*"))
 
@@ -203,3 +205,49 @@ def test_installer_finishes_after_being_killed_at_any_sync(hosts: Hosts) -> None
     assert "installed comity" in output
     hosts.on(1, "umount /usr/bin/sync")
     assert hosts.files(1) == complete
+
+
+# It stands in for a TPM, which can decrypt only what it has encrypted.
+FAKE_TPM = """#!/bin/sh -e
+tpm=$(cat /etc/comity-tpm)
+if [ "$1" = encrypt ]; then echo "$tpm"; base64; exit; fi
+[ "$(head -n 1 "$3")" = "$tpm" ]
+tail -n +2 "$3" | base64 -d
+"""
+
+
+def test_host_with_a_tpm_has_no_encryption_key_on_its_disk(hosts: Hosts) -> None:
+    def install(folder: str, *, fails: bool = False) -> str:
+        return hosts.run(f"ours/{folder}/install.sh --no-start root@10.0.0.1", fails=fails)
+
+    def forget_keys() -> None:
+        hosts.on(1, "systemctl stop comity; rm -r /run/comity-keys")
+
+    init(hosts.directory / "ours", ["1=10.0.0.1"], backup="/var/archive")
+    master, backup = (
+        (hosts.directory / "ours" / each).read_text() for each in ("master.key", "backup/backup.key")
+    )
+    tpm, program = hosts.root(1) / "etc/comity-tpm", hosts.root(1) / "etc/comity-fake-tpm"
+    tpm.write_text("first")
+    program.write_text(FAKE_TPM)
+    hosts.on(1, "chmod +x /etc/comity-fake-tpm && mount --bind /etc/comity-fake-tpm /usr/bin/systemd-creds")
+    try:
+        install("node-1")
+        install("backup")
+        assert (
+            hosts.on(1, "cat /etc/comity-secrets/master.key /etc/comity-backup/backup.key") == master + backup
+        )
+        assert not hosts.on(1, f"grep -rlF -e {master.strip()} -e {backup.strip()} /etc /var/lib || :")
+
+        forget_keys()
+        hosts.on(1, "systemctl start comity && systemctl is-active comity")
+
+        forget_keys()
+        tpm.unlink()
+        assert "repair the TPM" in install("node-1", fails=True)
+        tpm.write_text("replaced")
+        install("node-1")
+        hosts.on(1, "test -L /etc/comity-secrets/master.key && systemctl start comity")
+    finally:
+        hosts.on(1, "systemctl stop comity; umount /usr/bin/systemd-creds")
+        hosts.on(1, "systemctl disable unseal-comity unseal-comity-backup; rm /etc/systemd/system/unseal-*")

@@ -93,6 +93,7 @@ def test_every_type_is_paged_completely(cluster: Cluster, client: Any) -> None:
     pipeline.zadd("t:zset", {word: at / 2 for at, word in enumerate(words)})
     for word in words:
         pipeline.xadd("t:stream", {"f": word})
+        pipeline.execute_command("REV.PUT", "t:revmap", word, word)
     pipeline.execute_command("BF.INSERT", "t:MBbloom--", "ERROR", "1e-9", "ITEMS", *words)
     pipeline.execute_command("JSON.SET", "t:ReJSON-RL", "$", f'"{text}"')
     pipeline.execute()
@@ -112,6 +113,7 @@ def test_every_type_is_paged_completely(cluster: Cluster, client: Any) -> None:
         (word, at) for at, word in enumerate(words)
     ]
     assert [row["fields"][0][1]["text"] for row in rows(cluster, "t:stream")] == words
+    assert [row["name"]["text"] for row in rows(cluster, "t:revmap")] == words
     assert get(cluster, "/key", key="t:missing")[1]["type"] == "none"
 
 

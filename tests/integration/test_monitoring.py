@@ -171,7 +171,7 @@ def test_proxied_cross_shard_transaction_exports_one_span_tree() -> None:
 def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
     with Cluster(3, network=PatchedNodes(range(1, 4), tmp_path, STALE_READS)) as cluster:
         cluster.start()
-        command = arguments_for(cluster, "watch", "--rate", "100", "--keep", str(tmp_path))
+        command = arguments_for(cluster, "probe", "--rate", "100", "--keep", str(tmp_path))
         with subprocess.Popen([*COMITY, *command]) as probe, cluster.node(3).client(10.0) as client:
 
             def verdicts() -> list[bool]:

@@ -127,7 +127,7 @@ def test_voter_of_an_abandoned_history_stops_until_it_is_rebuilt(tmp_path: Path)
 def test_gateway_of_an_abandoned_history_stops_until_its_directory_is_emptied(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, 1) as nodes,
-        running_node(tmp_path, node=4, members=nodes.members, gateway=True) as gateway,
+        running_node(tmp_path, node=4, members=nodes.members, gateway=True, with_database_0=True) as gateway,
     ):
         gateway.start().ready()
         abandon_a_history(nodes.all, gateway, tmp_path)

@@ -114,15 +114,15 @@ def test_xdist_workers_have_stores_of_their_own(pytester):
 
 
 @pytest.mark.parametrize("is_option", [True, False])
-def test_plugin_loads_under_its_earlier_name(pytester, is_option):
-    name = "comity.checkers.pytest_plugin"
+def test_plugin_loads_by_name_without_autoloading(pytester, is_option):
+    name = "comity.pytest_plugin"
     pytester.makeconftest("" if is_option else f"pytest_plugins = [{name!r}]")
-    pytester.makepyfile("def test_uses_fixture(comity_history): pass")
+    pytester.makepyfile("def test_it(comity_history): comity_history.call('read', 0, 0, lambda: None)")
     options = ("-p", name) if is_option else ()
     result = pytester.runpytest_subprocess(
         "--disable-plugin-autoload", "--comity-save=kept", *options, timeout=300
     )
-    result.assert_outcomes(passed=1, warnings=1)  # The warning is that nothing was recorded.
+    result.assert_outcomes(passed=1)
 
 
 def test_clients_of_a_closed_store_do_not_reach_the_next_one():
@@ -141,7 +141,7 @@ def test_store_rejects_a_port_in_use():
 def test_unused_plugin_imports_nothing_else_of_comity():
     program = "import sys, comity.pytest_plugin; print(*(m for m in sys.modules if m.startswith('comity.')))"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert set(loaded) == {"comity._aliases", "comity.pytest_plugin", "comity.version"}
+    assert set(loaded) == {"comity.pytest_plugin", "comity.version"}
 
 
 def test_pytest_does_not_recompile_comity(pytester):
@@ -152,8 +152,6 @@ def test_pytest_does_not_recompile_comity(pytester):
 
         def test_loaders():
             assert type(comity.units.__loader__).__name__ == "SourceFileLoader"
-            __import__("comity.lab.system")
-            assert sys.modules["comity.lab.system"] is sys.modules["comity.learn.lab.system"]
         """
     )
     pytester.makepyfile(like_wheel="import pytest; pytest.register_assert_rewrite('comity')")

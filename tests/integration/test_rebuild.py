@@ -40,7 +40,7 @@ KINDS = {
 def detached(data: Path, *flags: str) -> Iterator[int]:
     base = free_base()
     try:
-        output = output_of("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
+        output = output_of("up", "--detach", "--no-probe", "--data", data, "--base-port", base, *flags)
         assert output.startswith("ready redis=")
         assert ("COMITY_URL='rediss://admin:" in output) == ("--secure" in flags)
         yield base

@@ -281,7 +281,7 @@ KNOWN_DIFFERENCES = (
     b"ZRANK ZREVRANK SINTERSTORE "  # Changed in later Redis versions.
     b"LCS"  # Redis has one key spec for both keys.
 ).split()
-NOT_IN_REDIS = (b"COMITY.", b"KEYSPACE", b"SENTINEL", b"BF.", b"JSON.", b"FT.")
+NOT_IN_REDIS = (b"COMITY.", b"KEYSPACE", b"SENTINEL", b"BF.", b"JSON.", b"FT.", b"REV.")
 """Prefixes of commands that redis-server lacks. Only sentinels have SENTINEL, and modules the rest."""
 COMPARED_COMMANDS = [
     name for name in TABLE if not name.startswith(NOT_IN_REDIS) and name not in KNOWN_DIFFERENCES

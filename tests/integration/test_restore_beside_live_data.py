@@ -44,12 +44,13 @@ def test_restore_rejects_a_missing_source_and_an_occupied_target(operator, monke
         "--database 0 --as-database 1": "database 1 is not empty",
         "--database 0 --as named": "keyspace 'named' already exists",
         "--database 0 --as used": "keys with the prefix 'used:' already exist",
+        "--database 0 --as new": "Pass --keyspace default in place of --database 0",
         "--database 7 --as new": "database 7 is not in this recovery point",
         "--keyspace x --as new": "keyspace 'x' is not in this recovery point",
     }.items():
         assert reason in restored(options, code=2)
     monkeypatch.setattr(restore, "trim_heap", partial(operator.run, "SELECT 2", "SET k during-the-replay"))
-    assert "database 2 is not empty" in restored("--database 0 --as-database 2", code=2)
+    assert "database 2 is not empty" in restored("--keyspace default --as-database 2", code=2)
     assert operator.run("GET k") == b"during-the-replay"
     assert operator.run("SELECT 1", "GET k") == operator.run("SELECT 0", "GET used:k") == b"mine"
 
@@ -61,7 +62,7 @@ def test_restore_does_not_write_to_a_keyspace_that_was_created_during_the_replay
     assert operator.run("GET new:k") == b"mine"
 
 
-def test_restore_copies_values_shards_and_indexes_and_names_what_it_leaves_out(operator):
+def test_restore_copies_values_shards_and_indexes_and_names_what_differs(operator):
     run, large = operator.run, b"x" * 200_000
     run("KEYSPACE CREATE named", "KEYSPACE CREATE :db1 SHARDS 2", "SET k v", "SELECT 1")
     back_up(operator, "FT.CREATE i SCHEMA n TAG", "HSET d n 1", ["SET", "large", large])
@@ -70,9 +71,8 @@ def test_restore_copies_values_shards_and_indexes_and_names_what_it_leaves_out(o
     assert len(operator.backup.cluster.hosts[1].metadata_group.catalogue.groups_of(":db2")) == 2
     assert "index 'i' does not cover the keys" in restored("--database 1 --as copy")
     run("KEYSPACE CREATE :db3 REPLICATION gossip")
-    assert notes_of("--database 0 --as-database 3") == [
-        "database 3 existed, and keeps its replication mode and shards",
-        "the keyspaces named were not restored; restore each with --keyspace",
+    assert notes_of("--keyspace default --as-database 3") == [
+        "database 3 existed, and keeps its replication mode and shards"
     ]
     assert run("SELECT 3", "GET k") == b"v"
 
@@ -99,7 +99,7 @@ def test_restore_stops_when_its_target_is_flushed_swapped_or_not_created(operato
     assert operator.run("DBSIZE") <= 1
     with before_call("put_run", 2, lambda: operator.run("SWAPDB 1 2")):
         assert "may have gone to the other database" in restored("--database 0 --as-database 2", code=1)
-    monkeypatch.setattr(live_target, "create_keyspace", lambda *_: None)
+    monkeypatch.setattr(live_target, "create_keyspace", lambda *_, mark: None)
     assert "could not be created" in restored("--database 0 --as new", code=1)
     assert operator.run("SELECT 0", "KEYS new:*") == []
 
@@ -123,16 +123,17 @@ def test_restore_keeps_siblings_or_says_that_it_has_not(operator):
     assert (run("COMITY.SIBLINGS whole:a"), run("COMITY.SIBLINGS whole:b")) == ([b"2", b"1"], [b"1"])
 
     with before_call("take_connection", 1, lambda: run("GET used:a", "SET used:a mine")):
-        assert warning in restored("--keyspace k --as used")
+        assert warning in restored("--keyspace k --as used", code=1)
     assert run("COMITY.SIBLINGS used:a") == [b"mine"]
 
     run("KEYSPACE CREATE :db1")
-    assert "siblings were not restored for 2" in restored("--keyspace k --as-database 1")
+    assert "--drop-siblings" in restored("--keyspace k --as-database 1", code=2)
+    assert "siblings were not restored for 2" in restored("--keyspace k --as-database 1 --drop-siblings")
 
     def answering_set(reply):
         return patch.object(BulkConnection, "call", lambda *args: reply if args[1] == b"SET" else call(*args))
 
     with answering_set(b"OK"):
-        assert "siblings were not restored for 2" in restored("--keyspace k --as lost")
+        assert "siblings were not restored for 2" in restored("--keyspace k --as lost", code=1)
     with answering_set(redis.ResponseError("no room")):
         assert "only partly restored: no room" in restored("--keyspace k --as full", code=1)

@@ -71,19 +71,18 @@ def test_node_is_restored_only_while_the_other_members_are_stopped(tmp_path):
             node_directory.check_destination(settings)
 
 
-def test_restore_warns_of_plaintext_old_keys_and_keyspaces_that_differ(backup, tmp_path):
+def test_restore_warns_of_old_keys_and_keyspaces_that_differ(backup, tmp_path):
     backup.do("KEYSPACE", "CREATE", "far", *ENGINE.split())
     backup.moment()
     options = configured(tmp_path, f'key_file = "{tmp_path}/key"')
-    output = restored(*options, "--encryption-key", "env:KEY")
+    output = restored(*options, "--skip-external")
     for note in (
-        "data is NOT",
         "put a new key in",
         "static is now an ordinary",
         "not restored; see --engines",
     ):
         assert note in output
-    for note in ("default is now", "the old cluster can still", "admin user", "plugin", "being migrated"):
+    for note in ("default is now", "admin user", "plugin", "being migrated"):
         assert note not in output
 
 

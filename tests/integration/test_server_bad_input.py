@@ -87,7 +87,7 @@ def test_requests_before_malformed_one_are_executed(node: NodeProcess) -> None:
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (("NOSUCH", "a"), "ERR unknown command 'NOSUCH', with args beginning with: 'a' "),
+        (("NOSUCH", "a"), "ERR unknown command 'NOSUCH', with args beginning with: "),
         (("GET",), "ERR wrong number of arguments for 'get' command"),
         (("GET", "a", "b"), "ERR wrong number of arguments for 'get' command"),
         (("CLIENT", "NOSUCH"), "ERR unknown subcommand 'NOSUCH'. Try CLIENT HELP."),

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,10 +19,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 from tests.support.cli_output import run_in_process
 from tests.support.local_cluster import COMITY, free_base
 from tests.support.real_nodes import TIMEOUT_S, NodeProcess, RespConnection
 from tests.support.waiting import until
+
+from comity.ops import cluster_lookup
 
 
 class Up:
@@ -363,3 +367,57 @@ def test_invalid_keyspace_fails_before_any_node_starts(
     assert error in done.stderr
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "data").exists()
+
+
+def test_user_add_closes_default_only_on_request_and_keeps_the_probe_working(
+    cluster: Up, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cluster.ready_line().startswith("ready")
+    admin_port, admin_url = f"127.0.0.1:{cluster.base + 200}", f"redis://admin:pw@127.0.0.1:{cluster.base}"
+
+    def add(*words: str, url: str = cluster.url) -> tuple[int, str]:
+        command = [*COMITY, "user", "add", *words, "--url", url]
+        done = subprocess.run(command, input="pw\n", capture_output=True, text=True, check=False)
+        return done.returncode, done.stderr
+
+    with redis.Redis(port=cluster.base, single_connection_client=True) as anonymous:
+        anonymous.set("secret", 1)
+        code, text = add("admin", "~*", "&*", "+@all")
+        assert (code, "--close-default" in text, "--keep-default" in text) == (2, True, True)
+        for rules in (["+get"], ["+@all", "off"]):
+            code, text = add("support", *rules, "--close-default")
+            assert (code, "no administrator" in text) == (2, True)
+        assert anonymous.acl_users() == ["default"]
+        assert add("admin", "~*", "&*", "+@all", "--keep-default")[0] == 0
+        rules = ["on", ">pw", "+acl|getuser", "+acl|setuser", "+@connection", b"~\xff"]
+        anonymous.execute_command("ACL", "SETUSER", "manager", *rules)
+        assert http(admin_port, "/")[0] == 200
+        assert add("support", "+comity.cluster", "--close-default")[0] == 0
+        with pytest.raises((redis.exceptions.NoPermissionError, redis.ConnectionError)):
+            anonymous.get("secret")
+    with pytest.raises(urllib.error.HTTPError, match="401"):
+        http(admin_port, "/")
+    assert add("third", "+get", url=admin_url.replace("admin", "manager"))[0] == 0
+    assert run_in_process("user", "remove", "manager", "--url", admin_url).stdout == "removed: manager\n"
+    monkeypatch.setattr(cluster_lookup, "DEFAULT_DATA_DIR", cluster.data)
+    monkeypatch.setenv("COMITY_PROFILE", str(cluster.data / "profile.json"))
+    assert run_in_process("login", admin_url).stderr == ""
+    assert "third" in run_in_process("user", "list").stdout
+
+    with redis.Redis.from_url(admin_url) as admin:
+
+        def verdicts() -> list[Any]:
+            return json.loads(admin.execute_command("COMITY.CLUSTER"))["nodes"][0]["sight"]["verdicts"]
+
+        def has_verified() -> bool:
+            return any(
+                each["at_s"] > closed_s and each["holds"] and each["operations"] for each in verdicts()
+            )
+
+        closed_s = time.time() + 1
+        until("the probe reports with its own user", has_verified)
+        assert not [each for each in admin.acl_log() if each["username"] == "comity-probe"]
+    password = (cluster.data / "up.probe").read_text()
+    probe = redis.Redis(port=cluster.base, username="comity-probe", password=password)
+    with probe, pytest.raises(redis.exceptions.NoPermissionError):
+        probe.get("secret")

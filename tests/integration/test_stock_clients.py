@@ -290,7 +290,7 @@ def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(nodes: Nodes, tmp_
         # Adding an existing node ID must not overwrite that node's address.
         assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
         assert (
-            member(nodes, "move", *words[1:3], f"localhost:{redis_port}")
+            member(nodes, "update", *words[1:3], f"localhost:{redis_port}")
             == "the addresses of node 4 were updated\n"
         )
         until("promoted", lambda: member(nodes, "promote", "4") == "node 4 was promoted to a voter\n")

@@ -143,7 +143,6 @@ def test_restore_covers_every_mode_and_type_and_a_drop(tmp_path, monkeypatch):
             assert cluster.change("KEYSPACE", "CREATE", name, *words.split()) == b"OK"
             run_each(call, VALUES, name, count)
         wanted = read_all(call)
-        assert call("CONFIG", "SET", "flushall-keyspaces", "yes") == b"OK"
         assert call("FLUSHALL") == b"OK"
         assert call("DBSIZE") == 0
         output_of(*restore, 1, "--yes")

@@ -11,6 +11,7 @@ import redis
 from tests.support.operated_node import before_call, no_bar, operated
 
 from comity.keyspaces import migrations
+from comity.node.control import metadata_group
 from comity.ops.errors import CommandError
 from comity.ops.importer import comity_source
 from comity.ops.restore import differences
@@ -254,3 +255,34 @@ def test_restore_under_a_new_name_keeps_siblings(operator):
     assert operator.run("COMITY.SIBLINGS old:a") == [b"2", b"1"]
     assert operator.run("TTL old:a") > 0
     assert (operator.run("COMITY.SIBLINGS old:b"), operator.run("GET old:b")) == ([b"1"], None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode_since", ["", "raft"])
+def test_undo_restores_siblings_or_reports_a_gap_beforehand(operator, mode_since):
+    operator.run("KEYSPACE CREATE k REPLICATION quorum OPTION conflicts siblings")
+    operator.run("MGET k:a k:b")
+    with operator.lock:
+        operator.backup.do("MSET", "k:a", 1, "k:b", 1)
+    operator.run("SET k:a 2", "DEL k:b")
+    event = operator.event("KEYSPACE DROP k DELETE")
+    if mode_since:
+        operator.run(f"KEYSPACE CREATE k REPLICATION {mode_since}")
+    with operator.plan(event) as undo:
+        (part,) = undo.parts
+        assert ("siblings" in part.gap) == bool(mode_since)
+        undo.apply()
+    assert (part.is_restored, operator.run("GET k:a")) == (not mode_since, b"2")
+    if not mode_since:
+        assert [operator.run(f"COMITY.SIBLINGS k:{key}") for key in "ab"] == [[b"2", b"1"], [b"1"]]
+
+
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_undo_brings_back_a_leaderless_database_beside_a_memory_limit(operator, is_ignored):
+    run = operator.run
+    run("KEYSPACE CREATE :db1 REPLICATION quorum", "CONFIG SET :db1:maxmemory 0 maxmemory 1gb", "SELECT 1")
+    if is_ignored:  # As an earlier release has accepted it.
+        with patch.object(metadata_group, "check_settings"):
+            run("CONFIG SET :db1:maxmemory 1mb")
+    operator.undo(operator.event("SET k v", "KEYSPACE DROP :db1 DELETE"))
+    assert (run("GET k"), run("CONFIG GET :db1:maxmemory")[1]) == (b"v", b"0")

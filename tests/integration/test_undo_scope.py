@@ -77,7 +77,9 @@ def test_key_about_to_expire_may_be_missing_but_not_different(operator, monkeypa
 
 
 def test_undo_ignores_what_has_happened_to_other_keyspaces(operator):
-    event = operator.event("KEYSPACE CREATE a", "KEYSPACE CREATE b", "SET k old", "FLUSHDB")
+    event = operator.event(
+        *(f"KEYSPACE CREATE {name} SPAREDFROM all" for name in "ab"), "SET k old", "FLUSHDB"
+    )
     operator.event("SET k later", "SET a:k later", "KEYSPACE DROP b DELETE")
     assert json.loads(operator.undo(event, "--json"))["notes"] == []
     assert (operator.run("GET k"), operator.run("GET a:k")) == (b"old", b"later")

@@ -22,6 +22,8 @@ for module, names in {
     for name in names.split():
         delattr(module, name)
 
+os.process_cpu_count = os.cpu_count
+
 def hide_proc(event, args):
     if event in ("open", "os.listdir") and str(args[0]).startswith(("/proc", "/sys")):
         raise FileNotFoundError(args[0])

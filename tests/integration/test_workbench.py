@@ -55,7 +55,8 @@ def test_same_seed_gives_same_messages_with_virtual_clock() -> None:
 
 
 def test_one_node_may_run_another_program() -> None:
-    program, settings = EXAMPLES / "broadcast.py", Settings(clock="virtual", loss=0.3, seconds=1, nodes=2)
+    program = EXAMPLES / "broadcast.py"
+    settings = Settings(clock="virtual", faults=(), loss=0.3, seconds=1, nodes=2)
     result = run(program, "broadcast", settings, others={"n0": [program, "once"]})
     assert result.explanation.startswith("The final read of n1 is missing")
 
@@ -196,6 +197,6 @@ def test_printed_options_name_every_setting_and_repeat_the_run(
     options = printed_options("--clock virtual --nodes 2 --seconds 2 --seed 12345678901", "first")
     names = {*Settings.__struct_fields__} - {"bounds", "schedule"}
     assert set(options.split()[::2]) == {"--" + name.replace("_", "-") for name in names}
-    assert all(each in options for each in ("--clients 4", "--model linearizable", "--faults none"))
+    assert all(each in options for each in ("--clients 4", "--model linearizable", "--faults partition"))
     assert printed_options(options, "again") == options
     assert (tmp_path / "first/history.jsonl").read_text() == (tmp_path / "again/history.jsonl").read_text()

@@ -1,1 +1,1 @@
-"""The generated operator. See docs/contributing/generated-operator.md."""
+"""The generated operator. See README.md."""

@@ -31,7 +31,7 @@ class Mishap(NamedTuple):
     stall_s: float
 
     @classmethod
-    def draw(cls, random: Random, most_steps: int) -> "Mishap":
+    def draw(cls, random: Random, most_steps: int) -> Mishap:
         return cls(1 + int(most_steps * random.random() ** 2), random.choice((0, 0, 0, 2)))
 
 

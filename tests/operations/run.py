@@ -31,7 +31,7 @@ class Tally:
     overlaps: set = field(default_factory=set)
     counts: Counter = field(default_factory=Counter)
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: Tally) -> None:
         self.outcomes += other.outcomes
         self.overlaps |= other.overlaps
         self.counts += other.counts

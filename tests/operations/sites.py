@@ -53,7 +53,7 @@ class Link(RespConnection):
 
 
 class Node:
-    def __init__(self, site: "Site", number: int) -> None:
+    def __init__(self, site: Site, number: int) -> None:
         with _PORTS_LOCK:
             self.endpoint = Endpoint(number, "127.0.0.1", *free_ports(3))
         self.site, self.number, self.is_old = site, number, False

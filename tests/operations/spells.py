@@ -49,7 +49,7 @@ class Witness:
         self._spell, self.name, self._counts, self._failures = spell, name, counts, 0
         self.began_s, self.released = time.monotonic(), threading.Event()
 
-    def __enter__(self) -> "Witness":
+    def __enter__(self) -> Witness:
         if self._spell:
             self._spell.witnesses.add(self)
         return self

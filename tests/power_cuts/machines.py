@@ -47,6 +47,7 @@ def _run_command(words, log, environment):
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
     sys.orig_argv = [sys.executable, "-m", "comity", *words]  # A repair restarts the node with these.
+    sys.argv = sys.orig_argv[2:]
     main(words)
 
 
@@ -166,14 +167,17 @@ class Machines:
     # -- power cuts
 
     @contextmanager
-    def recording(self, *names):
-        """Record a cut after each step on these disks, and at the end of the block."""
+    def recording(self, *names, keeps_cache=False):
+        """Record a cut after each step on these disks, and at the end of the block.
+
+        With `keeps_cache`, a cut keeps all that was written, as if only the processes were killed.
+        """
         paths = [str(self.disk(name)) for name in names]
         self._cuts = []
         with ThreadPoolExecutor(1) as pool, socket.socket(socket.AF_UNIX) as listener:
             listener.bind(SOCKET)
             listener.listen(100)
-            recorder = pool.submit(self._record_steps, listener, paths)
+            recorder = pool.submit(self._record_steps, listener, paths, keeps_cache)
             try:
                 yield
             finally:
@@ -185,13 +189,15 @@ class Machines:
                 os.unlink(SOCKET)
         assert len(self._cuts) > 1, "no step was seen"
 
-    def _record_steps(self, listener, paths):
+    def _record_steps(self, listener, paths, keeps_cache):
         step = ""
         while step != "the end":
             with listener.accept()[0] as connection, suppress(ConnectionError):
                 step = connection.recv(500).decode()
                 if step == "the end" or any(path in step for path in paths):
                     acknowledged = dict(self.acknowledged)
+                    for name in self._disks if keeps_cache else ():
+                        self.sync(name)
                     images = {name: disk.image() for name, disk in self._disks.items()}
                     if step != "the end" and self._cuts and self._cuts[-1].images == images:
                         self._cuts.pop()

@@ -6,15 +6,21 @@ import re
 import shutil
 import subprocess
 import traceback
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
 from tests.power_cuts.machines import KEY, Machines
 from tests.releases.old_sources import LAST_WITH_OLDER_FORMAT
-from tests.releases.stored_data import assert_contents
+from tests.releases.stored_data import (
+    assert_contents,
+    assert_has_acknowledged_writes,
+    assert_work_ends,
+    holding,
+)
 from tests.support.settling import is_settled
 from tools.fixtures.archive import FIXTURES, unpack
+from tools.fixtures.cluster import CLUSTER_NAME
 from tools.fixtures.connections import SocketConnection
 
 from comity.formats.versions import SUPPORTED
@@ -97,7 +103,7 @@ def certificates(machines):
     def renew_and_revoke():
         machines.run("certs", "renew", "--secrets", pki.path)
         if not any(each.revoked for each in PkiDirectory(pki.path).issued):
-            machines.run("certs", "revoke", pki.issued[-1].serial, "--secrets", pki.path)
+            machines.run("certs", "revoke", pki.issued[-1].serial, "--offline", "--secrets", pki.path)
 
     with machines.recording("tool"):
         renew_and_revoke()
@@ -284,6 +290,56 @@ def upgrade(machines):
         assert json.loads(machines.call(1, "COMITY.STATUS"))["format"] == SUPPORTED.newest
         with closing(SocketConnection(machines.network.endpoint(1).redis_port)) as connection:
             assert_contents([connection], expected)
+
+
+def raise_format(machines, name, keeps_cache):
+    """The first start of a cluster whose data is below the floor."""
+
+    def start():
+        for node in machines.members:
+            machines.start(node, "--cluster", CLUSTER_NAME, key=())
+        for node in machines.members:
+            machines.until(node, "the newest format", partial(has_newest_format, node))
+
+    def has_newest_format(node):
+        return json.loads(machines.call(node, "COMITY.STATUS"))["format"] == SUPPORTED.newest
+
+    no_work = {"migrations": {}, "transactions": {}, "long_values": {}}
+    manifest, machines.members = no_work | unpack(FIXTURES / name, Path("old")), [1, 2, 3]
+    for node in machines.members:
+        shutil.copytree(f"old/node-{node}", machines.data(node))
+        machines.sync(node)
+    with holding(manifest["peer_ports"]):
+        with machines.recording(*machines.members, keeps_cache=keeps_cache):
+            start()
+            machines.call(3, "GET", "available")
+            until_equal(machines, machines.members)
+        for _ in machines.reboots():
+            start()
+            with ExitStack() as stack:
+                ports = (machines.network.endpoint(node).redis_port for node in machines.members)
+                nodes = [stack.enter_context(closing(SocketConnection(port))) for port in ports]
+                assert_work_ends(nodes, manifest, assert_has_acknowledged_writes(nodes, manifest))
+
+
+@procedure
+def raising_killed(machines):
+    raise_format(machines, "8432aa15/cluster-killed", keeps_cache=True)
+
+
+@procedure
+def raising_without_power(machines):
+    raise_format(machines, "8432aa15/cluster-killed", keeps_cache=False)
+
+
+@procedure
+def raising_with_follower_behind(machines):
+    raise_format(machines, "8432aa15/lagging", keeps_cache=True)
+
+
+@procedure
+def raising_with_unfinished_work(machines):
+    raise_format(machines, "4cec186f/lagging", keeps_cache=True)
 
 
 def back_up(machines):

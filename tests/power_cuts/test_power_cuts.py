@@ -29,11 +29,16 @@ def cut_power(directory, kind, sample, *names):
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(HERE.parents[1])]))
     environment = os.environ | {"LD_PRELOAD": str(library), "PYTHONPATH": path}
     command = [*ISOLATED, sys.executable, "-c", RUN, kind, str(sample), *names]
-    assert not subprocess.run(command, cwd=home, env=environment, timeout=1800, check=False).returncode
+    timeout_s = 1800 if sample else 4 * 3600
+    assert not subprocess.run(command, cwd=home, env=environment, timeout=timeout_s, check=False).returncode
 
 
 def test_sample_of_cuts_loses_nothing(tmp_path):
     cut_power(tmp_path, "ext4", 4, "init", "first_start", "log_segments", "key_rotation", "cursor_file")
+
+
+def test_sample_of_kills_in_the_first_start_on_old_data_loses_nothing(tmp_path):
+    cut_power(tmp_path, "ext4", 4, "raising_killed")
 
 
 @pytest.mark.soak

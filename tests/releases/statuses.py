@@ -1,4 +1,4 @@
-"""The replies of each release to COMITY.STATUS and COMITY.CLUSTER, in several states of a cluster.
+"""The replies of the last release to COMITY.STATUS and COMITY.CLUSTER, in several states of a cluster.
 
 `python tests/releases/statuses.py COMMIT` records those of a new release, with that release's own code.
 """
@@ -21,7 +21,7 @@ def load() -> dict[str, dict[str, str]]:
 
 
 def replies_of(cluster) -> dict[str, str]:
-    """Take an in-memory cluster through several states. A release ignores what it does not have."""
+    """Take an in-memory cluster through several states."""
     leader, replies = cluster.elect(), {}
 
     def record(state):
@@ -59,9 +59,7 @@ def record_release(commit: str) -> None:
         archive = subprocess.run(["git", "archive", commit, "src", "tests"], capture_output=True, check=True)
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
         sys.path[:0] = [f"{folder}/src", folder]
-        is_early = not Path(folder, "tests/support/memory_cluster.py").exists()
-        support = "tests.unit.node.small_cluster" if is_early else "tests.support.memory_cluster"
-        samples = load() | {commit: replies_of(importlib.import_module(support).Cluster())}
+        samples = {commit: replies_of(importlib.import_module("tests.support.memory_cluster").Cluster())}
     SAMPLES.write_bytes(lzma.compress(json.dumps(samples).encode()))
 
 

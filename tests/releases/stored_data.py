@@ -3,7 +3,9 @@
 import copy
 import json
 import socket
+from collections import defaultdict
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import msgspec
 import pytest
@@ -13,17 +15,22 @@ from tools.fixtures import contents
 from tools.fixtures.archive import FIXTURES, manifest_of
 from tools.fixtures.cluster import Cluster
 from tools.fixtures.connections import TIMEOUT_S, wait_for
+from tools.fixtures.contents import format_in_force
 from tools.fixtures.program import Program
 
 from comity.chaos.ports import free_ports
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES
 from comity.node.runtime.messages.scrub import ScrubStatus
+from comity.ops.settled import wait_until_settled
 from comity.server.charters import read_charter_file, read_signing_key_file
 
 TODAY = Program()
 MANIFESTS = {
     f"{path.parent.name}/{path.stem}": manifest_of(path) for path in sorted(FIXTURES.glob("*/*.json"))
 }
+
+UNTAGGED_DOCUMENTS = "FT.SEARCH documents @tags:{odd}|ismissing(@tags) NOCONTENT LIMIT 0 20 DIALECT 2"
+LARGE_DOCUMENTS = "raft:1-large-json", "raft:2-large-json"
 
 
 def is_subsumed(name):
@@ -48,17 +55,25 @@ def each_fixture(kind):
 
 @contextmanager
 def todays_cluster(directory, flags=(), old_peer_ports=(None,)):
-    """Today's nodes on free ports, not started yet.
+    """Today's nodes on free ports, not started yet."""
+    with (
+        holding(old_peer_ports if len(old_peer_ports) > 1 else ()),
+        Cluster(TODAY, directory, free_ports(2 * len(old_peer_ports)), flags) as cluster,
+    ):
+        yield cluster
 
-    The nodes also dial the addresses stored in their data. Those ports are bound here without listening, so
-    that such a connection is refused instead of reaching another program.
+
+@contextmanager
+def holding(old_peer_ports):
+    """Nodes also dial the addresses stored in their data. Bind those ports without listening, so that such a
+    connection is refused instead of reaching another program.
     """
     with ExitStack() as stack:
-        for port in old_peer_ports if len(old_peer_ports) > 1 else ():
+        for port in old_peer_ports:
             holder = stack.enter_context(socket.socket())
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Parallel tests share the port.
             wait_for(f"no other program listens on port {port}", lambda: _bind(holder, port))  # noqa: B023
-        yield stack.enter_context(Cluster(TODAY, directory, free_ports(2 * len(old_peer_ports)), flags))
+        yield
 
 
 def _bind(holder, port):
@@ -69,12 +84,57 @@ def _bind(holder, port):
     return True
 
 
-def format_in_force(connection):
-    return json.loads(connection.require("COMITY.STATUS"))["format"]
+def assert_newest_format(nodes):
+    wait_for("the newest format", lambda: {*map(format_in_force, nodes)} == {SUPPORTED.newest})
+
+
+def assert_replicas_agree(nodes):
+    """The replicas of every group have the same keys, whichever of them answers a client."""
+
+    def agree():
+        digests = defaultdict(set)
+        for node in nodes:
+            for group in json.loads(node.require("COMITY.STATUS"))["groups"]:
+                if digest := node.require("COMITY.DIGEST", group)[1]:
+                    digests[group].add(digest)
+        differing = [group for group, found in digests.items() if len(found) > 1]
+        assert "default" in digests
+        assert not differing, f"the replicas of {differing} differ"
+        return True
+
+    until("equal replicas", agree, retry_on=AssertionError, pause_s=0.3)
+
+
+def assert_has_acknowledged_writes(nodes, manifest):
+    """Every node of a fixture of the kind `lagging` has all that was acknowledged, and each transaction whole
+    or not at all. Returns the contents.
+    """
+    expected = copy.deepcopy(manifest["contents"])
+    assert_newest_format(nodes)
+    for keys, acknowledged in manifest["transactions"].items():
+        values = nodes[-1].require("MGET", *keys.split())
+        assert {*values} in ({str(acknowledged)}, {str(acknowledged + 1)}), (keys, acknowledged, values)
+        expected["keys"] |= {key: {"GET {key}": values[0]} for key in keys.split()}
+    for key, replies in manifest["long_values"].items():
+        for node in nodes:  # Each Raft replica reads its own copy.
+            _assert_equal(contents.read_state(node, replies), replies)
+        assert nodes[0].call("DEL", key) == 1  # It would make each digest take seconds.
+    assert_contents(nodes, expected)
+    return expected
+
+
+def assert_work_ends(nodes, manifest, expected):
+    """The migrations of such a fixture end and lose nothing, and its replicas agree."""
+    wait_until_settled(partial(contents.statuses, nodes), TIMEOUT_S)
+    for name, migration in manifest["migrations"].items():
+        found = contents.keyspace_info(nodes[-1], name)
+        assert (len(found["shards"]), found.get("move")) == (migration["shards"], None), found
+    assert_replicas_agree(nodes)
+    assert_contents(nodes[-1:], expected)
 
 
 def assert_scrub_is_clean(nodes):
-    """Scrub a finalized cluster, and check that all replicas agree and no file is damaged."""
+    """Scrub a cluster, and check that all replicas agree and no file is damaged."""
 
     def statuses():
         return [
@@ -106,7 +166,24 @@ def assert_contents(nodes, expected):
         _assert_eventually(contents.describe_keyspaces, [node], expected["keyspaces"])
         _assert_eventually(contents.read_keys, [node, expected["keys"]], expected["keys"])
     _assert_eventually(contents.list_keys, [nodes, expected["keyspaces"]], sorted(expected["keys"]))
-    _assert_equal(contents.read_state(nodes[0], expected["state"]), expected["state"])
+    with _without_omitted_documents(nodes[0], expected):
+        _assert_equal(contents.read_state(nodes[0], expected["state"]), expected["state"])
+
+
+@contextmanager
+def _without_omitted_documents(node, expected):
+    """Check that a search finds the large documents that the recording release left out. Then take them
+    away for a while, so that all recorded results and scores can be compared exactly.
+    """
+    recorded = expected["state"].get(UNTAGGED_DOCUMENTS)
+    large = [key for key in LARGE_DOCUMENTS if key in expected["keys"]]
+    omitted = {key: node.require("JSON.GET", key) for key in large if recorded and key not in recorded}
+    for key in omitted:
+        assert key in node.require(*UNTAGGED_DOCUMENTS.split())
+        assert node.call("DEL", key) == 1
+    yield
+    for key, document in omitted.items():
+        node.require("JSON.SET", key, "$", document)
 
 
 def assert_logins(cluster, expected):
@@ -152,6 +229,26 @@ def change_every_keyspace(node, before):
             if keys.pop(key, None):
                 assert node.call("DEL", contents.expand(key)) == 1
     return after
+
+
+def assert_flushes_spare_old_keyspaces(nodes, expected, stored_format):
+    """FLUSHDB and FLUSHALL empty the databases and a new keyspace, but none that predates the marks."""
+    if stored_format >= WITH_SPARED_KEYSPACES:
+        return
+    named = {name for name in expected["keyspaces"] if name != "default" and name[0] != ":"}
+    kept = {key: replies for key, replies in expected["keys"].items() if key.partition(":")[0] in named}
+    wait_for(
+        "a new keyspace", lambda: nodes[0].call("KEYSPACE", "CREATE", "later") == "OK" or _has_later(nodes)
+    )
+    for flush in ("FLUSHDB", "FLUSHALL"):
+        wait_for("the writes", lambda: nodes[0].call("MSET", "plain", "1", "later:key", "1") == "OK")
+        wait_for(flush, lambda flush=flush: nodes[0].call(flush) == "OK")
+        assert nodes[0].call("EXISTS", "plain", "later:key") == 0
+        _assert_eventually(contents.read_keys, (nodes[0], kept), kept)
+
+
+def _has_later(nodes):
+    return "later" in contents.describe_keyspaces(nodes[0])
 
 
 def write_hash(node, expected):

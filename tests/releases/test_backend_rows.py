@@ -9,7 +9,6 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 from tests.support.shared_processes import SharedProcesses
 
-from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
 from comity.node.groups.external.layout import DIVIDED
 from comity.protocols.engine.contract import Row
@@ -54,9 +53,10 @@ def test_rows_are_attached_without_their_cluster(name):
 @pytest.mark.parametrize("name", sorted(FIXTURES))
 def test_rows_are_read_changed_and_migrated(name):
     fixture = FIXTURES[name]
-    cluster = BackendCluster(1, formats=Formats(SUPPORTED.oldest, fixture["format"]))
+    cluster = BackendCluster(1)
     cluster.elect()
     cluster.run(500)
+    cluster.hosts[1].context.random_bytes(10_000)
     cluster.migrate(f"CREATE far {ENGINE}")
     cluster.rows.update(rows_of(fixture))
     cluster.foreign.version += 1
@@ -66,16 +66,10 @@ def test_rows_are_read_changed_and_migrated(name):
             "replies"
         ]
 
-    def change_and_count_divided_keys():
-        assert_replies()
-        assert b"\n-" not in cluster.pipe("PING", *UNDONE_CHANGES)
-        assert_replies()
-        return sum(place.startswith(DIVIDED) for place in cluster.rows)
-
-    if fixture["format"] < 12:
-        assert change_and_count_divided_keys() == 0
-        cluster.finalize()
-    assert change_and_count_divided_keys() == 5
+    assert_replies()
+    assert b"\n-" not in cluster.pipe("PING", *UNDONE_CHANGES)
+    assert_replies()
+    assert sum(place.startswith(DIVIDED) for place in cluster.rows) == 5
     cluster.migrate("ALTER far REPLICATION raft")
     assert_replies()
 
@@ -86,7 +80,7 @@ def test_rows_are_read_changed_and_migrated(name):
 )
 def test_stored_scripts_are_listed_and_run(path):
     fixture = json.loads(path.read_text())
-    world = SharedProcesses(version=fixture["format"])
+    world = SharedProcesses()
     rows = [Row(bytes.fromhex(place), bytes.fromhex(value), 1) for place, value in fixture["rows"].items()]
     world.engine.rows[MESSAGES_PREFIX + next(iter(world.spaces))] = {row.place: row for row in rows}
     shas = [sha1(text).hexdigest() for text in (b"return 1", b"return 2")]

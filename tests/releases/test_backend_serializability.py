@@ -1,4 +1,4 @@
-"""Transactions are strictly serializable across processes that lock keys and one of ad57317c, which does not.
+"""Transactions are strictly serializable across processes of this release and the last one.
 
 Every key is a list of the transactions that have changed it, so the checker can find their order.
 """
@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 import redis
-from tests.releases.old_sources import SEVENTH, environment_of
+from tests.releases.old_sources import LAST, environment_of
 from tests.support.real_nodes import DisposableProcess
 from tests.support.waiting import until
 
@@ -132,7 +132,7 @@ def postgresql():
 @pytest.fixture
 def ports(postgresql, tmp_path):
     old, *new = processes = [DisposableProcess(tmp_path, postgresql.url) for _ in range(3)]
-    old.command = ["env", *map("=".join, environment_of(SEVENTH).items()), *old.command]
+    old.command = ["env", *map("=".join, environment_of(LAST).items()), *old.command]
     with ExitStack() as stack:
         for group in [old], new:  # The first process decides the format of the rows.
             for process in group:
@@ -180,7 +180,7 @@ def test_transfers_and_skewed_writes_are_serializable_through_cancels_and_an_att
 
 
 @pytest.mark.soak
-def test_busy_writers_starve_neither_a_flush_nor_the_earlier_release(postgresql, ports):
+def test_busy_writers_starve_neither_a_flush_nor_the_last_release(postgresql, ports):
     def write(number):
         with connect(ports[1 + number % 2]) as client:
             while not stopped.is_set():

@@ -1,4 +1,4 @@
-"""Keys that 48b2b363 has stored in PostgreSQL and etcd outlive a rolling upgrade, and then all its nodes."""
+"""Keys that a release has stored in PostgreSQL and etcd outlive an upgrade, and then all its nodes."""
 
 import json
 import shutil
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from tests.releases.old_sources import FORMATS, SIXTH, environment_of
+from tests.releases.old_sources import FORMATS, LAST, SIXTH, environment_of
 from tests.releases.stored_data import format_in_force
 from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
@@ -33,15 +33,15 @@ def urls():
         yield {name: stack.enter_context(kind(1)).url for name, kind in BACKENDS.items()}
 
 
-@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.soak)])
-def cluster(request, tmp_path):
-    released, nodes = environment_of(SIXTH), Nodes(tmp_path, request.param)
+@pytest.fixture
+def cluster(release, size, tmp_path):
+    released, nodes = environment_of(release), Nodes(tmp_path, size)
     with ExitStack() as stack:
         for node in nodes.all:
             node.environment = released
             stack.callback(node.start().kill)
         for node in nodes.all:
-            wait_for_format(node.ready(), FORMATS[SIXTH])
+            wait_for_format(node.ready(), FORMATS[release])
         yield nodes
 
 
@@ -92,14 +92,19 @@ def states(node, urls):
     ]
 
 
-def test_released_rows_outlive_a_rolling_upgrade_and_the_loss_of_all_nodes(urls, cluster, tmp_path):
-    first, counts = cluster.all[0], []
-    for name, url in urls.items():
-        cluster.change("KEYSPACE", "CREATE", name, "REPLICATION", "engine", "URL", url, "SHARDS", 2)
-    in_both(first, WRITES)
-    expected = in_both(first, READS)
-    counts.append(in_both(first, ["INCR far:count"]))
+def stop_and_open(cluster, counts, check):
+    assert [node.stop() for node in cluster.all] == [0] * len(cluster.all)
+    for node in cluster.all:
+        node.environment = {}
+        node.start()
+    for node in cluster.all:
+        wait_for_format(node.ready(), SUPPORTED.newest)
+    cluster.settle()
+    check()
 
+
+def roll_and_finalize(cluster, counts, check):
+    first = cluster.all[0]
     upgrade_and_rollback = [(first, {}), (first, first.environment)]
     for node, environment in [*upgrade_and_rollback, *((each, {}) for each in cluster.all)]:
         with counting_at([each for each in cluster.all if each is not node], counts):
@@ -107,14 +112,34 @@ def test_released_rows_outlive_a_rolling_upgrade_and_the_loss_of_all_nodes(urls,
             node.environment = environment
             node.start().ready()
             cluster.settle()
-        counts.append(in_both(node, ["INCR far:count"]))
-        assert [in_both(each, READS) for each in cluster.all] == [expected] * len(cluster.all)
-    assert states(first, urls) == ["undescribed"] * 4
-
+        check()
     with counting_at(cluster.all, counts):
         until("the finalization", lambda: first.call("COMITY.FINALIZE") == SUPPORTED.newest)
-        until("the descriptions", lambda: states(first, urls) == ["live"] * 2)
-    counts += [in_both(node, ["INCR far:count"]) for node in cluster.all]
+
+
+@pytest.mark.parametrize(
+    ("release", "size", "upgrade"),
+    [
+        (SIXTH, 1, stop_and_open),
+        pytest.param(SIXTH, 3, stop_and_open, marks=pytest.mark.soak),
+        pytest.param(LAST, 3, roll_and_finalize, marks=pytest.mark.soak),
+    ],
+)
+def test_released_rows_outlive_an_upgrade_and_the_loss_of_all_nodes(urls, cluster, upgrade, tmp_path):
+    def check():
+        counts.extend(in_both(each, ["INCR far:count"]) for each in cluster.all)
+        assert [in_both(each, READS) for each in cluster.all] == [expected] * len(cluster.all)
+
+    first, counts = cluster.all[0], []
+    for name, url in urls.items():
+        cluster.change("KEYSPACE", "CREATE", name, "REPLICATION", "engine", "URL", url, "SHARDS", 2)
+    in_both(first, WRITES)
+    expected = in_both(first, READS)
+    counts.append(in_both(first, ["INCR far:count"]))
+
+    upgrade(cluster, counts, check)
+    until("the descriptions", lambda: states(first, urls) == ["live"] * 2)
+    check()
     for node in cluster.all:
         node.kill()
         shutil.rmtree(node.data)

@@ -1,10 +1,10 @@
-"""Release 0da88543 can restore and continue a backup that this version wrote before the upgrade was final."""
+"""The last release can restore and continue a backup that this version wrote before the upgrade was final."""
 
 import subprocess
 from contextlib import contextmanager
 
 import pytest
-from tests.releases.old_sources import ROOT, SECOND
+from tests.releases.old_sources import LAST_WITH_OLDER_FORMAT, ROOT
 from tests.releases.stored_data import TODAY
 from tools.fixtures.cluster import CLUSTER_NAME, Cluster
 from tools.fixtures.connections import TIMEOUT_S, wait_for
@@ -45,7 +45,7 @@ def restored_list(program, directory, name):
 
 def test_backup_survives_an_upgrade_a_rollback_and_finalization(tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
-    release, ports = Program(source=unpack_release(SECOND, tmp_path)), free_ports(2)
+    release, ports = Program(source=unpack_release(LAST_WITH_OLDER_FORMAT, tmp_path)), free_ports(2)
     with backed_up(release, tmp_path, ports) as node:
         node.require("RPUSH", "list", "released")
     with backed_up(TODAY, tmp_path, ports) as node:

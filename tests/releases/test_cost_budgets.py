@@ -17,8 +17,6 @@ MAX_RAISE = 1.10
 
 def count_bytecodes():
     """Count in a new process, because the count replaces the clocks."""
-    if sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11):
-        pytest.skip("the budgets are counted in the bytecodes of CPython 3.11")
     command = [sys.executable, "-m", "benchmarks.cost", "--json"]
     return json.loads(subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
 

@@ -1,4 +1,4 @@
-"""Gossip and quorum data of release 0.2.0 opens whole, and converges through an upgrade under writes."""
+"""Gossip and quorum data of release 0.2.0 opens whole, and converges under writes."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from functools import partial
 
 import pytest
 from tests.releases.old_sources import FORMATS, FOURTH, environment_of
-from tests.releases.stored_data import format_in_force
 from tests.support.real_nodes import Nodes
 from tests.support.waiting import until
 from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, error_code
+from tools.fixtures.contents import format_in_force
 
 from comity.formats.versions import SUPPORTED
 from comity.version import ALLOW_ANY_ORDER, TOOL_LIBRARY
@@ -87,7 +87,7 @@ class Window:
 
 
 @pytest.mark.slow
-def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
+def test_gossip_and_quorum_data_converges_although_a_node_has_missed_writes(tmp_path):
     released = environment_of(FOURTH)
     cluster = Nodes(tmp_path, 3)
     nodes = one, two, three = cluster.all
@@ -101,27 +101,26 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
         for node in nodes:
             until("the data", partial(has_all_data, node), retry_on=AssertionError, pause_s=0.3)
 
-    def restart(node, environment, writer):
-        with window.writing_at(writer):
-            node.kill()
-            target = window.steps + 8
-            until("writes that the node misses", lambda: window.steps >= target)
-            with connect(writer) as connection:  # Soon after a transfer, the log has four times its room.
-                for digit in "0123456789":
-                    connection.require("SET", "gossip:padding", digit * 1000)
+    def miss_writes(node, writer):
+        node.kill()
+        with connect(writer) as connection:
+            for _ in range(8):
+                window.step(connection)
+            for digit in "0123456789":  # Soon after a transfer, the log has four times its room.
+                connection.require("SET", "gossip:padding", digit * 1000)
+
+    def start_all(environment):
+        for node in nodes:
             node.environment = environment
-            node.start().ready()
-        converge()
+            node.start()
+        for node in nodes:
+            node.ready()
 
     def have_equal_digests(keyspace):
         return len({node.call("COMITY.DIGEST", keyspace)[1] for node in nodes}) == 1
 
     try:
-        for node in nodes:
-            node.environment = released
-            node.start()
-        for node in nodes:
-            node.ready()
+        start_all(released)
         with connect(one) as connection:
             until("the old release's format", lambda: format_in_force(connection) == OLD_FORMAT)
             for keyspace in REGISTERS:
@@ -134,17 +133,17 @@ def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(
                 window.step(connection)
             connection.require("PEXPIREAT", "gossip:hash", str(workload.YEAR_2100_MS))
         converge()
+        miss_writes(three, one)
         assert one.stop() == 0  # This version opens the flushed records of this node, and the WAL of others.
-        restart(one, {}, two)
-        restart(two, {}, one)
-        restart(one, released, two)
-        restart(three, {}, one)
-        restart(one, {}, three)
-        with window.writing_at(two), connect(two) as connection:
-            until("the finalization", lambda: connection.call("COMITY.FINALIZE") == SUPPORTED.newest)
-            until("the newest format", lambda: format_in_force(connection) == SUPPORTED.newest)
+        two.kill()
+        start_all({})
         converge()
-        restart(two, {}, three)
+        with connect(two) as connection:
+            until("the newest format", lambda: format_in_force(connection) == SUPPORTED.newest)
+        miss_writes(two, three)
+        with window.writing_at(three):
+            two.start().ready()
+        converge()
         until("equal replicas", lambda: all(map(have_equal_digests, ("gossip", *REGISTERS))), pause_s=0.3)
         assert "gossip.transfer" in two.output()
     finally:

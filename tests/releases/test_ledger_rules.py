@@ -77,7 +77,7 @@ def scenarios_pass_with(rule, source):
                 for script in SCRIPTS.values()
                 for actual, recorded in zip(run(script), script.splitlines(keepends=True), strict=True)
             )
-        except (AttributeError, LookupError, RuntimeError, TypeError, ValueError):
+        except AttributeError, LookupError, RuntimeError, TypeError, ValueError:
             return False
 
 

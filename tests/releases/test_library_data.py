@@ -1,6 +1,7 @@
 """Today's library opens what the library of each release stored. See fixtures/README.md."""
 
 from contextlib import ExitStack
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -12,6 +13,16 @@ from tools.fixtures.library import CHANGES, CONTAINER_CALLS, Journal, add_values
 
 import comity
 from comity import blocks
+from comity.blocks.replicated.driver import Driver
+
+
+@pytest.fixture(autouse=True)
+def crashed_copies_are_known(monkeypatch):
+    """The copies in a fixture ran on another machine, so each would count for 15 s more."""
+    has_exited, boot = Driver.has_exited, Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    monkeypatch.setattr(
+        Driver, "has_exited", lambda self, join: not join.process.startswith(boot) or has_exited(self, join)
+    )
 
 
 @pytest.mark.slow
@@ -26,6 +37,11 @@ def test_fixture_of_object_format_1_has_each_stage_of_a_log(tmp_path):
     assert logs["repeated-call"][-1][1] == logs["repeated-call"][-2][1]
 
 
+def calls_of_another_python(store, name):
+    """Python 3.11 has left calls outside the snapshots, and other bytecode counts as changed code."""
+    return int(store.execute("XREVRANGE", name, "+", "-", "COUNT", 1)[0][0].split(b"-")[1])
+
+
 @pytest.mark.slow
 @each_fixture("library")
 def test_replicated_objects_keep_every_call_through_a_write_an_upgrade_and_reopening(fixture, tmp_path):
@@ -36,7 +52,8 @@ def test_replicated_objects_keep_every_call_through_a_write_an_upgrade_and_reope
     for upgrades in False, True, False:
         with comity.open(tmp_path / "store") as store:
             for name, model in models.items():
-                copy, other = (blocks.ReplicatedObject(Journal, store, name, create=False) for _ in range(2))
+                options = {"create": False, "accept_history": calls_of_another_python(store, name)}
+                copy, other = (blocks.ReplicatedObject(Journal, store, name, **options) for _ in range(2))
                 with copy as journal, other as second:
                     assert journal.add("new") == model.add("new")
                     # Unlike `==`, this compares types and order.
@@ -96,7 +113,7 @@ def test_crdt_state_keeps_its_value_and_supersedes_earlier_states(fixture, kind)
 def test_paxos_roles_keep_the_chosen_value_and_use_a_new_ballot(fixture):
     stored = manifest_of(fixture)["paxos"]
     proposer = blocks.PaxosProposer("p", ["a"], state=stored["proposer"])
-    acceptor = blocks.PaxosAcceptor("a", state=stored["acceptor"])
+    acceptor = blocks.PaxosAcceptor("a", state=stored["acceptor"], save=None)
     assert proposer.receive(acceptor.receive(proposer.prepare()))
     accept = proposer.accept("another")
     assert accept["value"] == stored["accepted"]["value"]

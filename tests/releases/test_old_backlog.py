@@ -1,7 +1,6 @@
 """Release ad57317c kept its backlog in the storage engine, where this version keeps WAL segments."""
 
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -31,7 +30,7 @@ def table_bytes(node):
             return sum(file.stat().st_size for file in node.data.glob("state/**/*.sst"))
 
 
-def test_upgrade_frees_the_old_backlog_and_replicas_catch_up_after_a_rollback(tmp_path):
+def test_upgrade_frees_the_old_backlog_and_replicas_catch_up(tmp_path):
     random, data, released = Random(1), {}, environment_of(SEVENTH) | SHORT_LOGS
 
     def write(count):
@@ -51,12 +50,6 @@ def test_upgrade_frees_the_old_backlog_and_replicas_catch_up_after_a_rollback(tm
             with connect("127.0.0.1", node.port, 30) as client:  # Each Raft replica reads its own copy.
                 assert [key for key, value in data.items() if client.get(key) != value] == []
 
-    def restart_all(environment):
-        assert cluster.all[0].stop() == 0
-        for node in cluster.all[1:]:
-            node.kill()
-        start(cluster.all, environment)
-
     def catches_up_without_snapshot():
         node = cluster.follower()
         generation = node.status()["store"]["generation"]
@@ -73,15 +66,13 @@ def test_upgrade_frees_the_old_backlog_and_replicas_catch_up_after_a_rollback(tm
             assert node.status()["groups"]["default"]["backlog_bytes"] > 0.7 * DATA_BYTES
             assert table_bytes(node) > 1.6 * DATA_BYTES
 
-        restart_all(SHORT_LOGS)
-        until("the space is free", lambda: max(map(table_bytes, cluster.all)) < 1.4 * DATA_BYTES, 60)
+        leader, lagging = cluster.leader(), cluster.follower()
+        others = [node for node in cluster.all if node is not lagging]  # That one needs a snapshot.
+        lagging.kill()
+        write(KEYS // 8)
+        assert leader.stop() == 0
+        for node in cluster.all:
+            node.kill()
+        start(cluster.all, SHORT_LOGS)
+        until("the space is free", lambda: max(map(table_bytes, others)) < 1.4 * DATA_BYTES, 60)
         assert catches_up_without_snapshot()
-        outdated = list(tmp_path.glob("node-*/kept/*"))
-        assert outdated
-
-        restart_all(released)
-        write(KEYS // 3)
-
-        restart_all(SHORT_LOGS)
-        assert catches_up_without_snapshot()
-        until("the files from before the rollback are gone", lambda: not any(map(Path.exists, outdated)))

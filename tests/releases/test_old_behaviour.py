@@ -11,12 +11,20 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.releases.behaviour.corrections import CORRECTED, problems, reseeded
 from tests.releases.behaviour.selection import Selection
+from tests.releases.breaks import unexplained_tests, upgraded_test
 from tests.releases.old_sources import LAST, files_of
 from tests.releases.surface.python_names import listed_in
 
 LIBRARY = "tests/unit/blocks/"
+CORRECTIONS = {
+    # The test leaves a stopped copy running, which may start again in time to outvote the next one.
+    f"{LIBRARY}replicated/test_changed_code.py": (
+        "number = number_to_accept(start(WithFee))",
+        "number = number_to_accept(stopped := start(WithFee)); stopped.abort()",
+    ),
+}
+"""Repairs of the release's tests that passed only by their timing: path -> a text, and its replacement."""
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +38,8 @@ def reduced_tests(tmp_path_factory):
     emptied = {path for path in tests if not selection.tests_in(path)}
     for path in selection.sources.keys() - emptied:
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
-        (directory / path).write_text(reseeded(path, selection.sources[path]))
+        code = upgraded_test(path, selection.sources[path])
+        (directory / path).write_text(code.replace(*CORRECTIONS[path]) if path in CORRECTIONS else code)
     (directory / "tests/__init__.py").touch()  # Today's helpers must not fill in.
     (directory / "pyproject.toml").write_bytes(files["pyproject.toml"])
     shutil.copy(Path(__file__).parent / "behaviour/plugin.py", directory / "tests/conftest.py")
@@ -47,9 +56,9 @@ def run_pytest(directory, *arguments):
 
 
 @pytest.mark.slow
-def test_public_tests_of_the_last_release_pass_unless_they_expect_a_wrong_result(reduced_tests):
+def test_public_tests_of_the_last_release_pass_unless_a_break_names_them(reduced_tests):
     results = run_pytest(reduced_tests)
-    if found := list(problems(results["failed"], CORRECTED)):
+    if found := list(unexplained_tests(results["failed"])):
         pytest.fail("\n\n".join([f"Tests of release {LAST}, in {reduced_tests}:", *found]), pytrace=False)
     assert sum(test.startswith(LIBRARY) for test in results["passed"]) > 300, "the rule selects too little"
 
@@ -59,22 +68,8 @@ def test_check_fails_if_an_empty_set_becomes_true(reduced_tests):
     change = "from comity.blocks import ORSet\nORSet.__bool__ = lambda self: True\n"
     (reduced_tests / "change.py").write_text(change)
     results = run_pytest(reduced_tests, "-p", "change", "--exitfirst", f"{LIBRARY}test_crdts.py")
-    (problem,) = problems(results["failed"], {})
-    assert "test_crdts.py::" in problem
-
-
-@pytest.mark.parametrize(
-    ("failed", "corrected", "count"),
-    [
-        (["a[1]", "a[2]"], {"a": "why"}, 0),
-        (["a[1]", "a[2]"], {"a[1]": "why"}, 1),
-        ([], {"a": "why"}, 1),
-        (["ab"], {"a": "why"}, 2),
-        (["a"], {"a": ""}, 2),
-    ],
-)
-def test_each_failure_needs_a_correction_and_each_correction_a_failure(failed, corrected, count):
-    assert len(list(problems(dict.fromkeys(failed, ""), corrected))) == count
+    (problem,) = unexplained_tests(results["failed"], [])
+    assert "test_crdts.py::test_set_behaves_like_a_set" in problem
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Released copies of a replicated object honour the verdict that a batch was not applied."""
+"""The last release's copies of a replicated object honour the verdict that a batch was not applied."""
 
 import os
 import pickle
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from tests.releases.old_sources import RELEASES, SEVENTH, environment_of
+from tests.releases.old_sources import LAST, environment_of
 
 from comity import UnknownOutcomeError
 
@@ -39,8 +39,7 @@ print(start().proxy.add(4))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES[RELEASES.index(SEVENTH) :])
-def test_released_copy_does_not_run_a_call_that_was_left_out(release):
+def test_released_copy_does_not_run_a_call_that_was_left_out():
     exec(PROGRAM, module := {"__name__": "__main__"})
     caller = module["start"]()
     assert caller.proxy.add(1) == 1
@@ -50,5 +49,5 @@ def test_released_copy_does_not_run_a_call_that_was_left_out(release):
     assert writer.proxy.add(2) == 3
     writer.abort()  # So no snapshot hides the batch.
     log = pickle.dumps(module["cluster"].execute(1, "XRANGE", "hall", "-", "+"))
-    command, environment = [sys.executable, "-c", PROGRAM + REPLAY], os.environ | environment_of(release)
+    command, environment = [sys.executable, "-c", PROGRAM + REPLAY], os.environ | environment_of(LAST)
     assert subprocess.check_output(command, input=log, env=environment) == b"7\n"

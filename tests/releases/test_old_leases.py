@@ -1,28 +1,23 @@
-"""Clients of earlier releases share leases with current clients."""
+"""Clients of the last release share leases with current clients."""
 
-import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from tests.releases.old_sources import LAST, THIRD, files_of
-from tests.support.lease_cluster import COUNTER, DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
+from tests.releases.old_sources import LAST, files_of
+from tests.support.lease_cluster import DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
 
 from comity.client import leases
-from comity.pooling import blocking
-from comity.system import elapsed
 
 pytestmark = pytest.mark.slow
 
 PATH = "src/comity/client/leases.py"
 
 
-@pytest.fixture(params=[THIRD, LAST])
-def old(request, monkeypatch):
+@pytest.fixture
+def old():
     """The release's module `comity.client.leases`."""
-    monkeypatch.setitem(sys.modules, "comity.elapsed", elapsed)
-    monkeypatch.setitem(sys.modules, "comity.client.blocking", blocking)
     module = ModuleType("old_leases")
-    exec(files_of(request.param, (PATH,))[PATH], vars(module))
+    exec(files_of(LAST, (PATH,))[PATH], vars(module))
     return module
 
 
@@ -69,16 +64,6 @@ def test_old_client_gets_a_higher_token_from_a_slow_clock_after_the_counter_has_
     assert node.next_token(old.Lease) > token
 
 
-@pytest.mark.parametrize("old", [THIRD], indirect=True)
-def test_permanent_counter_of_an_old_client_expires_once_a_new_client_has_used_it(old):
-    node = LeaseCluster()
-    node.next_token(old.Lease)
-    assert node.call(f"TTL {COUNTER}") == -1
-    node.next_token(leases.Lease)
-    node.step_clock(WEEK_MS)
-    assert not node.has_counter()
-
-
 def test_lease_sends_only_scripts_and_asks_mget_for_the_holders(old):
     node = LeaseCluster()
 
@@ -101,3 +86,12 @@ def test_client_may_be_set_or_replaced_later(old):
             lease.client = node
             with lease:
                 assert node.has_counter()
+
+
+def test_old_client_respects_a_lease_that_has_outlasted_an_outage(old):
+    node = LeaseCluster()
+    with leases.Lease(node, "job", lease_s=600, holder="a"):
+        node.step_clock(DAY_MS)  # The log cannot tell this from an outage.
+        waiter = old.Lease(node, "job")
+        assert not waiter.acquire(timeout_s=0)
+        assert waiter.holders() == ["a"]

@@ -1,16 +1,17 @@
-"""The status of every release decodes, and loses no field on the way."""
+"""The status of the last release decodes, and loses no field on the way."""
 
 import json
 
 import msgspec
 import pytest
 from tests.releases import statuses
-from tests.releases.old_sources import RELEASES
+from tests.releases.old_sources import LAST
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.shared_processes import SharedProcesses
 
+from comity.keyspaces.catalogue import Catalogue
 from comity.node.runtime.messages.core import sample_in
 from comity.node.status.survey import Report
 from comity.node.status.verdict import judge
@@ -19,7 +20,15 @@ from comity.observe.group_status import GroupStatus, Membership
 from comity.observe.status import Status, decode_status
 from comity.ops.follow.standby import Standby
 
-CONDITIONAL = {"other_processes", "standby_source", "standby_as_of_ms", "standby_lag_ms"}
+CONDITIONAL = {
+    "master_key",
+    "standby_shortfall",
+    "upgrade",
+    "other_processes",
+    "standby_source",
+    "standby_as_of_ms",
+    "standby_lag_ms",
+}
 
 
 def check(replies):
@@ -39,11 +48,10 @@ def check(replies):
             assert (getattr(decoded, field.name) is None) == (field.name not in reply), (label, field.name)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_status_of_a_release_decodes_and_only_what_it_lacks_is_none(release):
+def test_status_of_the_last_release_decodes_whole():
     samples = statuses.load()
-    assert samples.get(release), f"run python tests/releases/statuses.py {release}"
-    check(samples[release])
+    assert samples.get(LAST), f"run python tests/releases/statuses.py {LAST}"
+    check(samples[LAST])
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +60,7 @@ def replies():
 
 
 def test_present_node_reports_every_field_in_the_order_of_the_last_release(replies):
-    released = statuses.load()[RELEASES[-1]]
+    released = statuses.load()[LAST]
     check(replies)
     for label, text in replies.items():
         names, old = list(json.loads(text)), list(json.loads(released[label]))
@@ -65,6 +73,7 @@ def test_every_declared_field_of_a_group_is_one_that_a_protocol_reports(replies)
     """Protocols do not build a `GroupStatus`, so mypy cannot tell that one of its names is wrong."""
     answers = [json.loads(text) for label, text in replies.items() if label.endswith("STATUS")]
     groups = [group for each in answers for group in each["groups"].values()]
+    groups.append(ByzantineCluster().hosts[1].status()["groups"]["vault"])
     assert {name for group in groups for name in group} >= set(GroupStatus.__struct_fields__)
     kinds = {kind for group in groups for kind in group.get("members", ())}
     assert kinds == set(Membership.__struct_fields__)
@@ -94,5 +103,5 @@ def test_status_of_a_standby_decodes_whole():
     client = Client(cluster, cluster.elect())
     standby = Standby(lambda *words: client(words), "east", False, lambda: cluster.now_ns / 1e9)
     client.pipeline(standby.handshake)
-    standby.claim()
+    standby.claim(Catalogue())
     assert checked_status(cluster.hosts[1]).standby_source == "east"

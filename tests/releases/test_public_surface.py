@@ -1,11 +1,13 @@
-"""Everything that a release offered still works, and the page of public interfaces lists it."""
+"""What the last release offered still works, apart from the listed breaks, and a page lists it."""
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
 from tests.releases import sources
+from tests.releases.breaks import unexplained_interfaces
 from tests.releases.old_sources import LAST, RELEASES, files_of
 from tests.releases.surface import (
     command_line,
@@ -17,19 +19,13 @@ from tests.releases.surface import (
     settings,
     signatures,
 )
-from tests.releases.surface.differences import unexplained
 
 from comity.observe.metrics import ERROR_CODES
 
-BASELINES = {
-    path.stem: json.loads(path.read_text())
-    for path in sorted((Path(__file__).parent / "surface" / "baselines").glob("*.json"))
-}
+BASELINE = json.loads((Path(__file__).parent / "surface" / "baselines" / f"{LAST}.json").read_text())
 STATIC_PARTS = {"python": python_names, "cli": command_line, "settings": settings, "emitted": emitted_names}
-PAGE = sources.CHECKOUT / "docs" / "reference" / "public-interfaces.md"
-ADVICE = (
-    "Programs written against a release must keep working. Restore each of these, for example as an alias."
-)
+PAGE = python_names.PAGE
+ADVICE = "Restore each of these. If users gain from the break, list it in tests/releases/breaks.py."
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -40,23 +36,21 @@ def parsed_sources_and_clean_environment():
         yield
 
 
-def assert_still_offered(release, problems):
-    if broken := unexplained(release, problems):
+def assert_still_offered(problems):
+    if broken := unexplained_interfaces(problems):
         pytest.fail(
-            "\n".join([f"Release {release} offered what no longer works:", *broken, ADVICE]), pytrace=False
+            "\n".join([f"Release {LAST} offered what no longer works:", *broken, ADVICE]), pytrace=False
         )
 
 
-def test_every_release_has_a_full_baseline():
-    for release in RELEASES:
-        assert all(BASELINES[release][part] for part in (*STATIC_PARTS, "live"))
+def test_last_release_has_a_full_baseline():
+    assert all(BASELINE[part] for part in (*STATIC_PARTS, "phrases", "live"))
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("part", STATIC_PARTS)
-@pytest.mark.parametrize("release", BASELINES)
-def test_static_interfaces_of_release_still_work(release, part):
-    assert_still_offered(release, STATIC_PARTS[part].check(BASELINES[release][part]))
+def test_static_interfaces_of_the_last_release_still_work(part):
+    assert_still_offered(STATIC_PARTS[part].check(BASELINE[part]))
 
 
 def test_names_that_deploy_uses_on_a_host_of_another_release_still_work():
@@ -77,32 +71,50 @@ def test_every_import_of_a_released_host_program_is_recorded(release):
     assert set() < host_programs.imported_by(files) <= host_programs.USED.keys()
 
 
-def test_phrases_that_releases_look_for_in_errors_are_unchanged():
-    """The first baseline with this part, that of bb0b191e, also has the phrases of all earlier releases."""
-    assert BASELINES[LAST]["phrases"]
-    for release, baseline in BASELINES.items():
-        assert_still_offered(release, error_phrases.check(baseline.get("phrases", ())))
-
-
-@pytest.fixture(scope="module")
-def live_interfaces():
-    return live_node.record({each for baseline in BASELINES.values() for each in baseline["live"]})
+def test_phrases_that_the_last_release_looks_for_in_errors_are_unchanged():
+    assert_still_offered(error_phrases.check(BASELINE["phrases"]))
 
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.parametrize("release", BASELINES)
-def test_live_interfaces_of_release_still_work(release, live_interfaces):
-    assert_still_offered(release, live_node.check(BASELINES[release]["live"], live_interfaces))
+def test_live_interfaces_of_the_last_release_still_work():
+    assert_still_offered(live_node.check(BASELINE["live"], live_node.record(set(BASELINE["live"]))))
 
 
 def listed_python_names():
     return python_names.listed_in(PAGE.read_text())
 
 
-def test_page_lists_every_public_python_name():
-    released = {path for baseline in BASELINES.values() for path in baseline["python"]}
-    assert sorted({*python_names.public_paths(), *released} - listed_python_names()) == []
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_page_lists_every_python_name_that_the_manual_examples_and_skeletons_use():
+    taught, listed = python_names.taught(), listed_python_names()
+    assert {"comity:open", "comity.blocks:Lock", "comity.replica:KeyedProtocol"} <= taught.keys()
+    assert {path: file for path, file in taught.items() if path not in listed} == {}
+
+
+@pytest.mark.parametrize(
+    ("text", "path"),
+    [
+        ("from comity.ops.login import use", "comity.ops.login:use"),
+        (">>> from comity.replica import (\n    within_reach as near,\n)", "comity.replica:within_reach"),
+        ("from comity import replica as r\nr.within_reach()", "comity.replica:within_reach"),
+        ("import comity.ops.login\ncomity.ops.login.use()", "comity.ops.login:use"),
+    ],
+)
+def test_search_finds_a_private_name_in_each_form_of_import(text, path):
+    assert set(python_names.used_in(text)) - listed_python_names() == {path}
+
+
+def test_page_promises_few_names():
+    listed = listed_python_names()
+    assert len({path.partition(":")[0] for path in listed}) <= 27
+    assert len(listed) <= 300
+
+
+def test_library_reference_describes_exactly_the_promised_names():
+    described = re.findall(r"^### (\w+)$", PAGE.with_name("library.md").read_text(), re.MULTILINE)
+    promised = {path for path in listed_python_names() if path.startswith("comity.blocks:")}
+    assert {f"comity.blocks:{name}" for name in described} == promised
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -115,9 +127,7 @@ def test_search_for_error_codes_finds_every_public_one():
 
 
 def test_page_lists_every_error_code_log_event_and_route():
-    routes = (
-        each for baseline in BASELINES.values() for each in baseline["live"] if each.startswith("route")
-    )
+    routes = (each for each in BASELINE["live"] if each.startswith("route"))
     items = [each for each in (*emitted_names.record(), *routes) if not each.startswith("alert")]
     assert [each for each in items if f"`{each.partition(': ')[2]}`" not in PAGE.read_text()] == []
 

@@ -1,16 +1,28 @@
-"""A rolling upgrade from a recent release to this version, back, and forward again, under load."""
+"""A rolling upgrade from the last release to this version, back, and forward again, under load."""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FIRST, LAST, LAST_WITH_OLDER_FORMAT, compile_node
-from tests.support.cli_output import run_in_process
+from tests.releases.old_sources import (
+    FIRST,
+    FORMATS,
+    LAST,
+    LAST_WITH_OLDER_FORMAT,
+    compile_node,
+    environment_of,
+)
+from tests.support.cli_output import output_of, run_in_process
+from tests.support.waiting import until
 
+from comity.chaos.cluster import Cluster
 from comity.chaos.upgrade import unpack_release
+from comity.formats.versions import SUPPORTED
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -33,9 +45,8 @@ def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
         return run_in_process("chaos", *options, "--history", directory / "history.jsonl")
 
 
-@pytest.mark.parametrize("release", sorted({LAST, LAST_WITH_OLDER_FORMAT}))
-def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(release: str, tmp_path: Path) -> None:
-    options = ("--earlier", release, "--faults", "none", "--minutes", "0.05", "--seed", "1")
+def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) -> None:
+    options = ("--earlier", LAST, "--faults", "none", "--minutes", "0.05", "--seed", "1")
     done = chaos(tmp_path, *options, "--all-keyspaces", "--json")
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
@@ -44,6 +55,89 @@ def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(release: str, tm
     assert report["writes"]["acknowledged"] > 100
     assert report["writes"]["unaccounted"] == []
     assert len({digest for _, digest in report["digests"].values()}) == 1
+
+
+def test_a_hold_outlasts_a_rollback_in_which_the_earlier_release_leads_and_changes_the_catalogue() -> None:
+    earlier = Path(environment_of(LAST_WITH_OLDER_FORMAT)["PYTHONPATH"])
+
+    def install(node, package):
+        node.stop()
+        node.package = package
+        node.start()
+        cluster.wait_ready()
+
+    def upgrade(verb, code=0):
+        return output_of("upgrade", verb, "--url", first.endpoint.redis_address, code=code)
+
+    with Cluster(3) as cluster:
+        first, *others = cluster.nodes
+        for node in cluster.nodes:
+            node.package = earlier
+        cluster.start()
+        assert "nothing was done" in upgrade("hold", code=1)
+        for node in others:
+            install(node, None)
+        assert "is on hold" in upgrade("hold")
+        install(first, None)
+        assert "on hold" in upgrade("status")
+
+        install(first, earlier)
+        output_of("member", "transfer", first.number, "--url", first.endpoint.redis_address)
+        until("the earlier release leads", lambda: cluster.leader() is first)
+        with first.client() as client:
+            for command in ("SET timeout 500", "SETON 1 timeout 600", "RESET 1 timeout", "RESET 0 timeout"):
+                client.execute_command("CONFIG", *command.split())
+            settings = json.loads(client.execute_command("CONFIG", "DESCRIBE"))
+        assert not any(each["exceptions"] for each in settings.values())
+        cluster.change("KEYSPACE", "CREATE", "orders")
+        install(first, None)
+
+        assert "on hold" in upgrade("finalize", code=1)
+        assert {node.status()["format"] for node in cluster.nodes} == {FORMATS[LAST_WITH_OLDER_FORMAT]}
+        upgrade("resume")
+        until("the leader counts", lambda: "finalizes itself in 24 h 0 min" in upgrade("status"))
+        assert f"format version {SUPPORTED.newest}" in upgrade("finalize")
+        assert "nothing to finalize" in upgrade("hold", code=1)
+
+
+def test_a_primary_waits_for_the_follower_and_then_for_the_format_of_its_standby(tmp_path: Path) -> None:
+    released = environment_of(LAST_WITH_OLDER_FORMAT)
+
+    def follow_until(awaited, environment):
+        source, standby = (f"redis://{each.endpoints[0].redis_address}" for each in clusters)
+        command = [
+            sys.executable,
+            "-m",
+            "comity",
+            "import",
+            source,
+            "--url",
+            standby,
+            "--follow",
+            "--standby",
+        ]
+        with subprocess.Popen(command, env=os.environ | environment | {"TMPDIR": str(tmp_path)}) as follower:
+            try:
+                until(f"the primary waits for {awaited!r}", lambda: waits_for() == awaited, 60)
+            finally:
+                follower.terminate()
+
+    def waits_for():
+        return clusters[0].nodes[0].status()["upgrade"]["waits_for"]
+
+    with Cluster(1) as primary, Cluster(1) as standby:
+        clusters = primary, standby
+        for cluster in clusters:
+            (node,) = cluster.nodes
+            node.package = Path(released["PYTHONPATH"])
+            cluster.start()
+            node.stop()
+            node.package = None
+            cluster.start()
+        follow_until("an export or follower of an earlier release to end or be upgraded", released)
+        follow_until("the standby to be upgraded and finalized", {})
+        output_of("upgrade", "finalize", "--url", standby.endpoints[0].redis_address)
+        follow_until("", {})
 
 
 def test_a_rolling_upgrade_from_the_first_release_is_refused_with_advice(tmp_path: Path) -> None:

@@ -6,10 +6,11 @@ from contextlib import closing
 
 import pytest
 from tests.releases.old_sources import FORMATS, LAST_WITH_OLDER_FORMAT, environment_of
-from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
+from tests.releases.stored_data import assert_scrub_is_clean
 from tests.support.real_nodes import Nodes
 from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection, wait_for
+from tools.fixtures.contents import format_in_force
 
 from comity.formats.versions import SUPPORTED
 

@@ -1,10 +1,8 @@
-"""Search indexes that either release creates stay complete through an upgrade and a rollback under writes."""
+"""Search indexes of release 0.2.0 open whole, also on a node that has missed writes and an index."""
 
 from __future__ import annotations
 
 import itertools
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -37,25 +35,21 @@ def status_of(node):
 
 
 class Documents:
-    """Each step adds a document and rewrites an older one, which the other release may have indexed."""
+    """Each step adds a document and rewrites an older one, which the old release may have indexed."""
 
-    def __init__(self, nodes):
-        self.nodes = itertools.cycle(nodes)
+    def __init__(self):
         self.steps = 0
-        self.between_steps = threading.Lock()
-        self.stop = threading.Event()
 
-    def write(self):
-        while not self.stop.wait(0.02):
-            with self.between_steps:
-                self.put(self.steps, "fresh", "the running foxes")
-                if self.steps >= FRESH:
-                    self.put(self.steps - FRESH, "stale", "the sleeping dogs")
-                self.steps += 1
+    def write(self, *nodes):
+        for node in itertools.islice(itertools.cycle(nodes), FRESH + 5):
+            self.put(node, self.steps, "fresh", "the running foxes")
+            if self.steps >= FRESH:
+                self.put(node, self.steps - FRESH, "stale", "the sleeping dogs")
+            self.steps += 1
 
-    def put(self, number, state, text):
+    def put(self, node, number, state, text):
         command = ("HSET", f"doc:{number}", "number", str(number), "state", state, "text", text)
-        until("a write", lambda: isinstance(next(self.nodes).call(*command), int), retry_on=OSError)
+        until("a write", lambda: isinstance(node.call(*command), int))
 
     def check(self, node, index):
         keys = [b"doc:%d" % number for number in range(self.steps)]
@@ -72,68 +66,48 @@ class Documents:
 
 
 @pytest.mark.slow
-def test_indexes_of_a_mixed_cluster_find_every_write_through_upgrade_rollback_and_finalize(tmp_path):
-    released = environment_of(FOURTH)
+def test_old_and_new_indexes_find_every_write_on_every_node(tmp_path):
     nodes = one, two, three = Nodes(tmp_path, 3).all
-    documents, indexes = Documents(nodes), []
+    documents, indexes = Documents(), []
 
-    def has_format(number):
-        return all(status_of(node)["format"] == number for node in nodes)
+    def start_all(environment, number):
+        for node in nodes:
+            node.environment = environment
+            node.start()
+        for node in nodes:
+            node.ready()
+        until(f"format {number}", lambda: all(status_of(node)["format"] == number for node in nodes))
 
     def is_built(node, index):
         return isinstance(node.call("FT.SEARCH", index, "*", "LIMIT", "0", "0"), list)
 
-    def create_index(node):
+    def create_index(*running):
         indexes.append(f"index{len(indexes)}")
-        assert executed(node, "FT.CREATE", indexes[-1], *DEFINITION) == b"OK"
-        for each in nodes:
-            until("the index", partial(is_built, each, indexes[-1]))
+        assert executed(running[0], "FT.CREATE", indexes[-1], *DEFINITION) == b"OK"
+        for node in running:
+            until("the index", partial(is_built, node, indexes[-1]))
 
     def check():
-        target = documents.steps + 5
-        until("more writes", lambda: documents.steps >= target or writer.done())
-        assert not writer.done(), writer.result()
-        with documents.between_steps:
-            for node, index in itertools.product(nodes, indexes):
-                documents.check(node, index)
-            until("equal replicas", lambda: len({node.call("COMITY.DIGEST")[1] for node in nodes}) == 1)
+        for node, index in itertools.product(nodes, indexes):
+            documents.check(node, index)
+        until("equal replicas", lambda: len({node.call("COMITY.DIGEST")[1] for node in nodes}) == 1)
 
-    def switch(environment, *switched):
-        for node in switched:
-            if node is two:
-                node.kill()  # The other release replays its WAL.
-            else:
-                assert node.stop() == 0
-            node.environment = environment
-            node.start().ready()
-            assert status_of(node)["newest_format"] == (OLD_FORMAT if environment else SUPPORTED.newest)
-            check()
+    try:
+        start_all(environment_of(FOURTH), OLD_FORMAT)
+        create_index(*nodes)
+        documents.write(*nodes)
+        three.kill()
+        documents.write(one, two)
+        create_index(one, two)
+        documents.write(one, two)
+        assert one.stop() == 0
+        two.kill()  # This version replays its WAL.
 
-    with ThreadPoolExecutor(1) as pool:
-        try:
-            for node in nodes:
-                node.environment = released
-                node.start()
-            for node in nodes:
-                node.ready()
-            until("the old release's format", partial(has_format, OLD_FORMAT))
-            writer = pool.submit(documents.write)
-            switch({}, one)
-            create_index(one)
-            create_index(two)
-            check()
-            switch({}, two, three)
-            create_index(three)
-            switch(released, *nodes)
-            switch({}, *nodes)
-            until("the finalization", lambda: one.call("COMITY.FINALIZE") == SUPPORTED.newest)
-            until("the newest format", partial(has_format, SUPPORTED.newest))
-            create_index(one)
-            check()
-            documents.stop.set()
-            writer.result()
-        finally:
-            documents.stop.set()
-            with documents.between_steps:
-                for node in nodes:
-                    node.kill()
+        start_all({}, SUPPORTED.newest)
+        check()
+        create_index(*nodes)
+        documents.write(*nodes)
+        check()
+    finally:
+        for node in nodes:
+            node.kill()

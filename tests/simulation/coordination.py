@@ -80,7 +80,6 @@ class Process:
             lease_s=LEASE_S,
             on_elected=self.on_elected,
             on_lost=self.on_lost,
-            resign_on_error=True,
         )
         self.group = Group(
             client, f"{run.PREFIX}group", name, self.data, lease_s=LEASE_S, on_change=self.listener

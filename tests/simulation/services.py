@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 import aiohttp.web
 import fastapi
@@ -304,8 +305,12 @@ async def with_rq(cluster, folder):
         assert max(jobs) in results
         assert results == {number: number**2 for number in results}
 
-    for node in (1, 2):
-        cluster.start(work, node)
-    await calls.survive_faults(cluster, [cluster.start(produce)])
-    await cluster.start(check)
+    def on_dead_thread(failure):  # A worker's thread for commands ends when its connection breaks.
+        assert isinstance(failure.exc_value, redis.RedisError)
+
+    with mock.patch("threading.excepthook", on_dead_thread):
+        for node in (1, 2):
+            cluster.start(work, node)
+        await calls.survive_faults(cluster, [cluster.start(produce)])
+        await cluster.start(check)
     return calls.counts

@@ -76,7 +76,8 @@ class Program:
     A subclass has the processes `appender` and `holder`, and `sleep`, `call_later`, `read` and `write`.
     """
 
-    def __init__(self, seed, reached):
+    def __init__(self, seed, reached, longest_s=FAULTS_S):
+        self.longest_s = longest_s
         self.cluster, self.reached = SimulatedCluster(seed=seed), reached
         self.appends, self.fenced_writes = Ledger(), Ledger()
         self.locks, self.tokens, self.overlaps = [], [], []
@@ -130,7 +131,7 @@ class Program:
         works = [self.appender] * 2 + [self.holder] * 3
         processes = [cluster.start(work, cluster.url(1 + at % 3)) for at, work in enumerate(works)]
         await cluster.inject_faults(2, kinds=["lost-reply"])  # Among all kinds, few writes lose their reply.
-        await cluster.inject_faults(FAULTS_S)
+        await cluster.inject_faults(FAULTS_S, longest_s=self.longest_s)
         self.is_stopping = True
         await asyncio.gather(*processes)
         async with AsyncClient.from_url(cluster.url(), decode_responses=True) as client:
@@ -222,7 +223,8 @@ RARE = ["append not done", "append unknown", "append no answer", "fenced write u
 def test_faults_double_no_write_and_admit_no_second_holder(program, seeds, situations, reached):
     """More seeds follow until every situation has been reached."""
     for seed in range(1, seeds + 20):
-        assert program(seed, reached).violations() == {}, f"seed {seed}"
+        longest_s = FAULTS_S if seed < 10 else 330  # A long fault multiplies the cost of its seed.
+        assert program(seed, reached, longest_s).violations() == {}, f"seed {seed}"
         if seed >= seeds and all(reached[each] for each in situations):
             break
     print(f"{seed} seeds: {dict(reached)}")
@@ -235,13 +237,13 @@ def test_cluster_that_has_run_scripts_on_a_list_is_freed(monkeypatch):
     assert run.violations() == {}
     cluster = weakref.ref(run.cluster._cluster)
     del run
-    while gc.collect():
-        pass
+    any(not gc.collect() for _ in range(6))  # A cycle that cannot be cleared counts in every collection.
     assert cluster() is None
 
 
-def first_violations(program):
-    return next(filter(None, (program(seed, Counter()).violations() for seed in range(1, 11))), {})
+def evidence_against(rule, program):
+    for seed in range(1, 11):
+        yield from program(seed, Counter()).violations().get(rule, [])
 
 
 def test_seeds_catch_a_retry_with_a_new_sequence_number(program, monkeypatch):
@@ -252,17 +254,17 @@ def test_seeds_catch_a_retry_with_a_new_sequence_number(program, monkeypatch):
         return commands_to_send(call, numbers)
 
     monkeypatch.setattr(Call, "commands_to_send", renumbering)
-    assert any(copies > 1 for _, _, copies in first_violations(program).get("appends", []))
+    assert any(copies > 1 for _, _, copies in evidence_against("appends", program))
 
 
 def test_seeds_catch_a_write_that_ignores_its_fence(program, monkeypatch):
     assert "then return 0 end" in leases.WRITE
     monkeypatch.setattr(leases, "WRITE", leases.WRITE.replace("then return 0 end", "then end"))
-    assert ("done", 0) in [each[1:] for each in first_violations(program).get("fenced writes", [])]
+    assert ("done", 0) in (each[1:] for each in evidence_against("fenced writes", program))
 
 
 def test_seeds_catch_a_lock_that_is_granted_while_it_is_held(program, monkeypatch):
     assert "if not free then" in leases.ACQUIRE
     mutant = leases.ACQUIRE.replace("if not free then", "free = KEYS[2] if not free then")
     monkeypatch.setattr(leases, "ACQUIRE", mutant)
-    assert "two holders" in first_violations(program)
+    assert any(evidence_against("two holders", program))

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -52,6 +53,8 @@ def guide_programs():
     """A block that is no program by itself replaces a nested function of the program before it."""
     programs = []
     for block in re.findall(r"^```py(?:thon)?\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE):
+        if block.startswith("@"):  # An excerpt of examples/outbox, which test_guide.py repeats.
+            continue
         if "def test_" in block or "run_async(" in block:
             programs.append(block)
         else:
@@ -108,3 +111,35 @@ async def test_writes(cluster):
     ((first_hash, *first),), ((second_hash, *second),) = traces(source, 1), traces(source, 1)
     assert first_hash != second_hash
     assert first == second
+
+
+def under_pytest(folder, option, hash_seed):
+    """Return the traces of the tests in a folder."""
+    file = folder / f"{hash_seed}.jsonl"
+    paths = os.pathsep.join(
+        map(os.path.abspath, [ROOT, *os.environ.get("PYTHONPATH", ".").split(os.pathsep)])
+    )
+    plugins = "--disable-plugin-autoload", "-p", "comity.pytest_plugin", "-p", "tests.support.seed_traces"
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *plugins, option],
+        env=os.environ | {"PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": paths, "SEED_TRACES": str(file)},
+        cwd=folder,
+        check=True,
+        timeout=600,
+    )
+    return sorted(map(json.loads, file.read_text().splitlines()))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "name", [*(name for name in PROGRAMS if "comity_simulation" in PROGRAMS[name]), "outbox"]
+)
+def test_seed_under_pytest_is_the_same_alone_and_after_others(name, tmp_path):
+    if name == "outbox":
+        shutil.copytree(ROOT / "examples/outbox", tmp_path, dirs_exist_ok=True)
+    else:
+        (tmp_path / "test_it.py").write_text(PROGRAMS[name])
+    together = under_pytest(tmp_path, "--comity-seeds=4", hash_seed=1)
+    for seed in 2, 3, 4:
+        alone = under_pytest(tmp_path, f"--comity-seed={seed}", hash_seed=seed)
+        assert alone == [each for each in together if each[1] == seed] != []

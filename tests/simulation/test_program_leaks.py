@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import operator
 import os
 import queue
 import select
@@ -13,6 +14,7 @@ import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from pathlib import Path
 
 import pytest
 import redis
@@ -20,6 +22,8 @@ from tests.support.waiting import until
 
 from comity import AsyncClient, Client
 from comity.blocks import AsyncLock, Election, Lock, SimulatedCluster
+from comity.blocks.programs.forked_seeds import Forking
+from comity.blocks.programs.seeds import SeededTest
 
 pytestmark = pytest.mark.slow
 
@@ -74,17 +78,21 @@ async def coordinate_with_tasks(url):
         await asyncio.to_thread(time.sleep, 100)
 
 
+async def kill_processes(cluster):
+    cluster.start(serve, name="server")
+    cluster.start(call)
+    cluster.start(wait_in_every_way)
+    cluster.start(coordinate, cluster.url())
+    cluster.start(coordinate_with_tasks, cluster.url())
+    await cluster.inject_faults(2, kinds=["kill"])
+
+
 def run(seed):
     """Return a weak reference to the seed's simulator, and the names of the killed processes."""
     cluster = SimulatedCluster(1, seed=seed)
 
     async def main():
-        cluster.start(serve, name="server")
-        cluster.start(call)
-        cluster.start(wait_in_every_way)
-        cluster.start(coordinate, cluster.url())
-        cluster.start(coordinate_with_tasks, cluster.url())
-        await cluster.inject_faults(2, kinds=["kill"])
+        await kill_processes(cluster)
         assert seed % 5, "a run that fails must clean up too"
 
     with nullcontext() if seed % 5 else pytest.raises(AssertionError, match="clean up too"):
@@ -122,9 +130,8 @@ def leaks(seeds):
 
 
 def used_blocks():
-    while gc.collect():
-        pass
-    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+    any(not gc.collect() for _ in range(6))  # A cycle that cannot be cleared counts in every collection.
+    sys._clear_internal_caches()
     return sys.getallocatedblocks()
 
 
@@ -167,3 +174,29 @@ def test_seeds_with_kills_leak_nothing(seeds):
     assert found == {}
     assert len(kills) == 5
     assert kills.total() > len(seeds)
+
+
+def children():
+    return {
+        pid
+        for each in system_threads()
+        for pid in Path(f"/proc/self/task/{each}/children").read_text().split()
+    }
+
+
+@pytest.mark.parametrize("count", [4, pytest.param(1000, marks=pytest.mark.soak)])
+def test_forked_seeds_with_kills_leak_nothing(count):
+    def held():
+        return set(threading.enumerate()), children(), len(os.listdir("/proc/self/fd"))
+
+    test = SeededTest(
+        lambda cluster: cluster.run_async(kill_processes(cluster)),
+        1,
+        failures=(Exception,),
+        command=lambda seed, _: f"seed {seed}",
+        may_repeat=bool,
+        forking=Forking(jobs=2),
+    )
+    before = held()
+    test.run(range(1, count + 1))
+    assert all(map(operator.le, held(), before))

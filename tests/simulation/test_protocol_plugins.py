@@ -49,10 +49,10 @@ def test_example_fails_only_with_its_mutant(name: str) -> None:
     assert name not in load()
 
 
-@pytest.mark.parametrize("workload", [{}, {"generated": True}, {"crowd": True}])
-def test_mutant_of_an_external_protocol_gets_no_strict_case(workload: dict[str, bool]) -> None:
+@pytest.mark.parametrize("workload", ["", "generated", "crowd"])
+def test_mutant_of_an_external_protocol_gets_no_strict_case(workload: str) -> None:
     mutant = mutant_named(include(str(EXAMPLES / "viewstamped.py")).mutants[0])
-    assert not mutant_case(replace(mutant, **workload), 0).is_strict
+    assert not mutant_case(replace(mutant, workload=workload), 0).is_strict
 
 
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])

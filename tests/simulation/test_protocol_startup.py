@@ -15,13 +15,13 @@ CORES = {"abd": "registers", "viewstamped": "log"}
 PRELUDE = """
 import msgspec as _msgspec
 from comity.replica import REASON_INVALID, Refused, Reply
-from comity.replica.trials import Trial
+from comity.replica.sim_profiles import SimProfile
 
 class Broken(PROTOCOL.build):
     {body}
 
 PROTOCOL = _msgspec.structs.replace(PROTOCOL, build={build}, promise=None)
-TRIALS = (Trial(options={options}),)
+TRIALS = (SimProfile(options={options}),)
 """
 REJECT = "self.effects.reply.append(Reply(request, Refused(REASON_INVALID, 'read only')))"
 

@@ -2,6 +2,7 @@
 
 import pytest
 from tests.support.lives.life import DEPLOYS, Life
+from tests.support.lives.program import Release
 
 from comity.blocks.replicated.protocol import membership, replay, undecided
 from comity.blocks.replicated.protocol.copy import Copy
@@ -34,6 +35,15 @@ def test_call_that_ends_every_copy_that_runs_it_is_left_out(seed, caplog):
 @pytest.mark.parametrize("seed", [n if n < 2 else pytest.param(n, marks=pytest.mark.soak) for n in range(40)])
 def test_caller_that_returns_after_its_removal_learns_the_true_outcome(seed):
     Life(seed).run(["absent_caller"])
+
+
+@pytest.mark.parametrize("episode", ["faulty_everywhere", "rename_field"])
+@pytest.mark.parametrize("stock", [0, 600])
+@pytest.mark.parametrize("seed", [n if n < 2 else pytest.param(n, marks=pytest.mark.soak) for n in range(20)])
+def test_release_that_would_change_acknowledged_values_serves_none_at_any_size(seed, stock, episode):
+    life = Life(seed)
+    life.release = Release(stock=stock)
+    life.run([episode])
 
 
 def test_same_seed_gives_same_history():
@@ -83,6 +93,7 @@ def wait_for_dead_copies(monkeypatch):
 
 def repeat_calls_unchecked(monkeypatch):
     monkeypatch.setattr(Standby, "_on_verdict", lambda *_: None)
+    monkeypatch.setattr(Replay, "_signs_of_change", lambda *_: ())
 
 
 def decode_without_new_fields(monkeypatch):
@@ -106,7 +117,12 @@ def keep_effects_of_a_call_that_was_left_out(monkeypatch):
 @pytest.mark.parametrize(
     ("plant", "episode", "first_seed", "symptom"),
     [
-        (ignore_recorded_outcomes, "faulty_everywhere", 0, "acknowledged calls are lost"),
+        (
+            ignore_recorded_outcomes,
+            "faulty_everywhere",
+            0,
+            "acknowledged calls are lost|a faulty copy decided",
+        ),
         (close_without_a_snapshot, "change_rule", 2, "acknowledged calls are lost|a correct copy does not"),
         (send_calls_that_others_lack, "add_method", 0, "a correct copy does not"),
         (refuse_calls_during_an_import, "slow_import", 0, "a correct copy does not serve.*lacks the class"),

@@ -5,10 +5,11 @@ import random
 from types import ModuleType
 
 import pytest
+from tests.support.format_1_objects import copy_of
 from tests.support.ledger_checks import checked_ledgers
 
 from comity import NotDoneError, UnknownOutcomeError
-from comity.blocks import CopyStoppedError, DivergedError, ReplicatedObject, SimulatedCluster
+from comity.blocks import CopyStoppedError, DivergedError, SimulatedCluster
 from comity.blocks.replicated.protocol.copy import MAX_POLL_S
 from comity.blocks.replicated.simulated import SimulatedDriver
 from comity.formats.calls import CommandError
@@ -104,7 +105,7 @@ class Life:
             assert copy.status().state == "stopped"
             with pytest.raises(CopyStoppedError, match="deleted, evicted or restored"):
                 copy.proxy.add("late")
-        self.items = items
+        self.items = list(items)
         self._restart()
 
     # -- mishaps of the program
@@ -219,7 +220,7 @@ class Life:
             module["surroundings"].read = ["usual"].copy
             exec(SOURCE.format(special=special), module)
             client = self.cluster.client(1)
-            self.copies.append(ReplicatedObject(module["Journal"], client, KEY, format=self.format))
+            self.copies.append(copy_of(module["Journal"], client, KEY, format=self.format))
         assert all(copy.proxy.items == self.items for copy in self.copies), "a restart has changed the items"
 
     def _add_some(self):
@@ -244,7 +245,7 @@ class Life:
         self._any().proxy.reset()
         found = self._any().proxy.items
         assert found in (self.items, self.items + doubtful)
-        self.items = found
+        self.items = list(found)
 
 
 @pytest.mark.parametrize("seed", [0, 2, *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 60))])

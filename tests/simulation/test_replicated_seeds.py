@@ -5,6 +5,7 @@ import random
 from contextlib import suppress
 
 import pytest
+from tests.support.format_1_objects import copy_of
 from tests.support.ledger_checks import checked_ledgers
 from tests.support.replicated_objects import Registers, check, outcome_of, random_call
 
@@ -86,7 +87,7 @@ def simulate(seed):
     waits = Waits(seed)
 
     def new_copy(node):
-        return ReplicatedObject(
+        return copy_of(
             Registers,
             cluster.client(node),
             timeout_s=rng.choice((0.5, 3, 30)),

@@ -12,12 +12,11 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.settling import run_until_settled
 
-from comity.formats.versions import SUPPORTED, WITH_CROSS_SHARD_RECEIPTS, WITH_JOINED_REPLIES, Formats
+from comity.formats.versions import FLOOR, SUPPORTED, Formats
 from comity.store.commands import session_export
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
-WITH_DIGESTS = 8
-FORMATS = (SUPPORTED.newest, 7, 13, 10, SUPPORTED.newest)
+FORMATS = (SUPPORTED.newest, FLOOR)
 LIMITS = ReplicatedLimits(client_answers=6, client_answer_bytes=600, clients=150)
 LISTS = [f"list{number}" for number in range(4)]
 WIDE_READS = ("DBSIZE", f"EXISTS {' '.join(LISTS)}")
@@ -48,7 +47,7 @@ class Life:
     def __init__(self, seed):
         self.rng, self.format = random.Random(seed), FORMATS[seed % len(FORMATS)]
         limits = StoreLimits(replicated=LIMITS)
-        self.cluster = started(3, FailingCluster, formats=Formats(1, self.format), limits=limits)
+        self.cluster = started(3, FailingCluster, formats=Formats(FLOOR, self.format), limits=limits)
         self.database, self.shards, self.sequence, self.name = 0, 1, 0, "first"
         self.retried, self.counts = [], Counter()
         self.lists = {key: [] for key in LISTS}
@@ -72,18 +71,11 @@ class Life:
     # -- episodes
 
     def reshard(self):
-        if self.format < WITH_DIGESTS:  # A client of that format needs an ID for each shard.
-            return
         self.shards = self.rng.choice([count for count in (1, 2, 3) if count != self.shards])
         self._change(f"KEYSPACE ALTER default SHARDS {self.shards}")
-        self._may_forget(each for each in self.retried if each.token.startswith("format7"))
-        if self.format < WITH_JOINED_REPLIES:
-            self._may_forget(each for each in self.retried if set(each.commands) & set(WIDE_READS))
 
     def swap(self):
         """The data moves to the other database. A retry may be sent to either."""
-        if self.format < WITH_CROSS_SHARD_RECEIPTS:
-            return
         self._change("SWAPDB 0 1")
         for request in self.retried[-4:]:
             self._attempt(request)
@@ -155,10 +147,7 @@ class Life:
         keys = self.rng.sample(LISTS, self.rng.choice((1, 1, 2, 3)))
         pushes = [f"RPUSH {key} {token}" for key in keys]
         is_single = len(keys) == 1 and self.rng.random() < 0.7
-        if self.format < WITH_DIGESTS and self.sequence == 1:
-            is_single, keys = True, keys[:1]
-        if self.format >= WITH_CROSS_SHARD_RECEIPTS:
-            pushes += self.rng.sample(("PING", *WIDE_READS), self.rng.randrange(2))
+        pushes += self.rng.sample(("PING", *WIDE_READS), self.rng.randrange(2))
         commands = [f"{once} {pushes[0]}"] if is_single else ["MULTI", *pushes, f"{once} EXEC"]
         self.retried.append(Request(token, keys, commands))
         return self.retried[-1]

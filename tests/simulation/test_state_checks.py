@@ -29,6 +29,18 @@ def discard_vote(table, *outcome):
     RECORD_OUTCOME(table, *outcome)
 
 
+def keep_locks(table, name, *outcome):
+    vote = RECORD_OUTCOME(table, name, *outcome)
+    if vote:
+        table.prepare(name, vote)
+        del table.votes[name]
+    return vote
+
+
+def vote_without_locks(table, name, vote):
+    table.votes[name] = vote
+
+
 def write_while_locked(context, limit):
     for vote in context.txns.votes.values():
         for key in vote.writes:
@@ -48,6 +60,8 @@ BUGS = {
     "stores no batch": (BatchDedupTable, "begin_flush", lambda *_: [], "restart would change the batches"),
     "copies no session": (SessionTable, "merge", nothing, "a retry would be executed again"),
     "copies no string": (LogSource, "next_with_records", copy_without_records, "was switched with"),
+    "leaks locks": (TxnTable, "record_outcome", keep_locks, "holds the locks"),
+    "takes no locks": (TxnTable, "prepare", vote_without_locks, "holds the locks"),
     "writes under a lock": (CommandContext, "reclaim_expired_keys", write_while_locked, "held its lock"),
 }
 

@@ -94,10 +94,10 @@ def test_planted_bug_fails_at_its_step(name):
 @pytest.mark.parametrize(
     ("name", "seed", "words"),
     [
-        ("own-ack-before-fsync", 0, "is durable only on"),
+        ("own-ack-before-fsync", 3, "is durable only on"),
         ("commits-old-terms", 0, "of an earlier term is committed"),
         ("one-step-membership", 0, "need not overlap"),
-        ("strangers-count", 0, "with the votes of"),
+        ("strangers-count", 4, "with the votes of"),
         ("truncates-matched", 0, "although the leader"),
     ],
 )

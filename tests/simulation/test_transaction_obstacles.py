@@ -8,7 +8,7 @@ from tests.support.backend_cluster import ENGINE
 from tests.support.memory_client import OK, Client, started
 from tests.support.settling import run_until_settled
 
-from comity.formats.versions import SUPPORTED, Formats
+from comity.formats.versions import FLOOR, SUPPORTED, Formats
 from comity.node.txn.execute.on_view import MIN_COMMANDS
 from comity.node.txn.route.watch import MAX_KEYS_AT_ONCE
 
@@ -38,7 +38,7 @@ class Life:
 
     def __init__(self, seed):
         self.rng, self.layout = random.Random(seed), LAYOUTS[seed % len(LAYOUTS)]
-        self.cluster = started(formats=Formats(1, 13) if seed % 3 == 2 else SUPPORTED)
+        self.cluster = started(formats=Formats(FLOOR, FLOOR) if seed % 3 == 2 else SUPPORTED)
         self.admin, self.values = Client(self.cluster), dict.fromkeys(KEYS, 0)
         self.client, self.extra, self.last, self.before_exec = self.admin, [], "EXEC", None
         for name, layout in {"k": self.layout, **FOREIGN}.items():

@@ -109,13 +109,12 @@ class SoakCluster(Cluster):
         """Return the status of the keyspaces according to node 1, or nothing if it does not respond."""
         try:
             return query_keyspaces(self.node(1).endpoint.redis_address)
-        except (redis.RedisError, OSError):
+        except redis.RedisError, OSError:
             return []
 
     def restored_node(self, data: Path) -> Node:
         """Return a node for the restored directory `data`, at the address of the stopped node 1."""
         first = self.node(1)
-        shutil.copy(data / "cluster.key", self.directory / "secrets" / "node-1")
         command = list(first.command)
         command[command.index("--data") + 1] = str(data)
         command[command.index("--members") + 1] = self.members.partition(",")[0]

@@ -227,7 +227,7 @@ class Soak:
                         found |= check_record(connection, record)[0]
                 with closing(Connection(node.endpoint, node.login, 10.0)) as connection:
                     names = {each: connection.execute([("KEYS", "*")], each)[0] for each in DATABASES}
-            except (Rejected, Indeterminate):
+            except Rejected, Indeterminate:
                 return []
             listed = {(database, name) for database, some in names.items() for name in some}
             if extra := listed - {key[:2] for key in found}:
@@ -247,7 +247,11 @@ class Soak:
 
     def _check_restore(self, cluster: SoakCluster, records: Sequence[Record], live: dict[Key, Any]) -> None:
         data = self.directory / "restored"
-        earlier = ("--partial", "--at", format_time(self._began_ms)) if self.plant == "stale-restore" else ()
+        earlier = (
+            ("--partial", "--users=old", "--at", format_time(self._began_ms))
+            if self.plant == "stale-restore"
+            else ()
+        )
         run_command("restore", *self._backup_words, "--data", data, "--data-key", cluster.disk_key, *earlier)
         node = cluster.restored_node(data / "node-1")
         try:

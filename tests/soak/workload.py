@@ -96,7 +96,7 @@ class Client(threading.Thread):
             if len(self.problems) < MAX_PROBLEMS:
                 self.problems.append(f"{time.strftime('%X')} unexpected error: {error}")
             self._stopping.wait(RETRY_PAUSE_S)
-        except (Rejected, Indeterminate):
+        except Rejected, Indeterminate:
             self._stopping.wait(RETRY_PAUSE_S)
         self._disconnect()
 

@@ -24,12 +24,12 @@ def run_until(cluster, condition, within_ms=20_000):
     raise AssertionError("the condition did not come true")
 
 
-def finish_migrations(cluster):
+def finish_migrations(cluster, within_ms=20_000):
     def is_over():
         catalogues = [host.metadata_group.catalogue for host in cluster.hosts.values()]
         return not any(each.migrations or each.desired for each in catalogues)
 
-    run_until(cluster, is_over)
+    run_until(cluster, is_over, within_ms)
 
 
 def brief(events):

@@ -1,6 +1,6 @@
 """Installs the frameworks that tests run into `build/applications`. Delete that folder to renew them.
 
-They stay out of the development environment, because Celery pins other versions than the lock file.
+They stay out of the development environment, because some pin other versions than the lock file.
 """
 
 import fcntl

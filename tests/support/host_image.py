@@ -6,8 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-PATH = f"{sys.base_prefix}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
-"""A host's python3 must be that of the tests, because they share compiled dependencies."""
+PYTHON_PREFIX = Path(sys.base_prefix).resolve()
+"""A host's python3.14 is that of the tests, because they share compiled dependencies."""
+PATH = f"/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin:{PYTHON_PREFIX}/bin"
+"""A host's python3 is the system's, which may be older, unless the system has none."""
 UNNEEDED_UNITS = (
     "console-getty.service",
     "dev-hugepages.mount",
@@ -65,6 +67,7 @@ def create(root: Path, keys: Path) -> None:
     os.chown(root / "home/operator", 1000, 1000)
     for name in ("bin", "sbin", "lib", "lib64"):
         (root / name).symlink_to(f"usr/{name}")
+    (root / "opt/local-bin/python3.14").symlink_to(Path(sys.executable).resolve())
     own = {"etc/machine-id": f"{os.urandom(16).hex()}\n", "etc/hosts": f"127.0.0.1 localhost {root.name}\n"}
     for name, text in (FILES | own).items():
         write(root / name, text)

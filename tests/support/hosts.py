@@ -2,9 +2,9 @@
 
     with Hosts(directory) as hosts:               # 10.0.0.1 to 10.0.0.4; comity is not installed
         wheel = hosts.wheel()                     # of this checkout; hosts.wheel(LAST) is that of a release
-        hosts.install(1, wheel)                   # python3 -m venv /opt/comity, and pip install
+        hosts.install(1, wheel)                   # python3.14 -m venv /opt/comity, and pip install
         hosts.run("comity init --at 1=10.0.0.1")  # on the administration machine, in hosts.directory
-        hosts.run("comity-109c340b --version")    # exists after hosts.wheel("109c340b")
+        hosts.run("comity-ede0750d --version")    # exists after hosts.wheel("ede0750d")
         hosts.on(1, "systemctl stop comity")      # as root over SSH
         hosts.root(1) / "etc/comity.toml"         # a host's disk
         hosts.interrupt("comity ...", lambda output: "node 2" in output)
@@ -37,6 +37,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from tests.releases.old_sources import ROOT
 from tests.support import host_image
 from tests.support.host_image import write
 from tests.support.runbooks import placeholders_in
@@ -124,7 +125,8 @@ class Hosts:
 
     def _prepare_administration(self) -> None:
         host_image.create_keys(self.directory / "ssh")
-        here, python = shlex.quote(str(self.directory)), shlex.quote(sys.executable)
+        here = shlex.quote(str(self.directory))
+        python = shlex.join(["env", f"PYTHONPATH={ROOT}/src", sys.executable])
         write(self.directory / "bin/ssh", SSH.format(directory=here, ssh=shutil.which("ssh")), 0o755)
         write(self.directory / "bin/comity", f'#!/bin/sh\nexec {python} -m comity "$@"\n', 0o755)
         (self.directory / "home").mkdir()
@@ -216,7 +218,7 @@ class Hosts:
     def install(self, host: int, wheel: Path) -> None:
         """Install a wheel in /opt/comity."""
         shutil.copy(wheel, self.root(host) / "root")
-        self.on(host, f"python3 -m venv /opt/comity && /opt/comity/bin/pip install -q ./{wheel.name}")
+        self.on(host, f"python3.14 -m venv /opt/comity && /opt/comity/bin/pip install -q ./{wheel.name}")
 
     def files(self, host: int) -> dict[Path, bytes]:
         """Return the first MiB of each file in a host's /etc, /opt and /var."""
@@ -254,7 +256,7 @@ class Hosts:
             nspawn += ["--link-journal=no", "--resolv-conf=off", "--timezone=off", "--settings=no"]
             nspawn += [f"--directory={self.root(host)}", f"--network-namespace-path=/run/netns/host-{host}"]
             nspawn += [f"--bind-ro={each}" for each in ("/usr", *self._wheels.mounts)]
-            if sys.base_prefix != "/usr/local":
+            if Path("/usr/local") != host_image.PYTHON_PREFIX:
                 nspawn.append(f"--bind={self.root(host)}/opt/local-bin:/usr/local/bin")
             line = f"mkdir -p {group}; echo $$ >{group}/cgroup.procs; ip link set port{host} up"
             log = self.directory / f"console-{host}.log"

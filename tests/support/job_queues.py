@@ -50,7 +50,8 @@ def bullmq_folder():
 def gateway_to(cluster):
     """Return a gateway that has not been started. The cluster's network needs a spare endpoint for it."""
     endpoint, data = cluster.network.endpoint(len(cluster.nodes) + 1), cluster.directory / "gateway"
-    command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+    command = serve_command(endpoint, cluster.endpoints, data, "rocksdb")
+    command += ["--gateway", "--with-database-0"]
     return Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
 
 

@@ -32,6 +32,7 @@ class FakePeers:
         self.waiting_frames = 0
         self.frames_by_turn: list[int] = []
         self.format = 1
+        self.data_format = 0
         self.own_address = ""
         self.announced: dict[int, str] = {}
         self.rejection_reason = ""
@@ -39,6 +40,7 @@ class FakePeers:
         self.directories = SimpleNamespace(
             seen_without_data_ns={}, rejection=lambda *_: self.rejection_reason
         )
+        self.encryption = SimpleNamespace(stated_to=lambda _: "")
         self.progress = 0
         self.shown_progress: list[int] = []
 
@@ -57,6 +59,7 @@ class FakePeers:
         formats: Formats,
         invitation: str = "",
         progress: int = 0,
+        encryption: str = "",
     ) -> str:
         self.announced[peer] = address
         self.shown_progress.append(progress)

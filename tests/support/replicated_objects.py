@@ -49,7 +49,7 @@ def outcome_of(future):
     """Return the type and the value of the event that completes a call."""
     try:
         return "ok", future.result()
-    except (comity.NotDoneError, CopyStoppedError):
+    except comity.NotDoneError, CopyStoppedError:
         return "fail", None
     except comity.UnknownOutcomeError:
         return "info", None

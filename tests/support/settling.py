@@ -5,11 +5,11 @@ A node is given as a function that sends its arguments to that node as a command
 
 import json
 
-from comity.ops.settled import unsettled_reasons, with_changes
+from comity.ops.settled import unsettled_reasons
 
 
 def _status(execute):
-    return with_changes(json.loads(execute("COMITY.STATUS")), execute)
+    return json.loads(execute("COMITY.STATUS"))
 
 
 def is_settled(*nodes):
@@ -23,9 +23,7 @@ def has_finished(execute, *keyspaces):
     This is for a cluster that never settles as a whole, because faults and other changes continue.
     """
     status = _status(execute)
-    changes = status["catalogue"].get("changes")
-    if changes is None:  # A node of an earlier release could not list them.
-        return False
+    changes = status["catalogue"]["changes"]
     catalogue = {"changes": {name: changes[name] for name in keyspaces if name in changes}}
     return not unsettled_reasons({status["node"]: {"ready": True, "catalogue": catalogue}})
 

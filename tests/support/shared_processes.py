@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 from tests.support.replies import parse_replies, parse_reply
 
+from comity.formats.versions import FLOOR
 from comity.keyspaces import catalogue
 from comity.keyspaces.backends import shared
 from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
@@ -97,7 +98,7 @@ class Client:
 class SharedProcesses:
     """Two databases in one format, and their processes. To kill one, remove it from `running`."""
 
-    def __init__(self, kind=POSTGRESQL, version=13):
+    def __init__(self, kind=POSTGRESQL, version=FLOOR):
         self.engine, self.running, self.calls = SimulatedEngine(), [], Counter()
         self.engine.abilities = ABILITIES[kind]
         names = [shared.space_name("test", database) for database in range(2)]

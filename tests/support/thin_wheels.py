@@ -2,7 +2,7 @@
 
 A thin wheel has the metadata and the `comity` script of a real one. In place of the code and the
 dependencies, it has a .pth file that names read-only copies with byte code, which all hosts share. In the
-same way, `python3 -m venv` on a host links to the tests' pip instead of unpacking and compiling its own.
+same way, `python3.14 -m venv` on a host links to the tests' pip instead of unpacking and compiling its own.
 """
 
 import os
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import redis
 from tests.releases.old_sources import ROOT, environment_of
-from tests.support.host_image import write
+from tests.support.host_image import PYTHON_PREFIX, write
 
 SHARED = "/opt/shared"
 """Where a host has the copies. A service could not read them at their own paths below /root or /tmp."""
@@ -52,11 +52,11 @@ class Wheels:
         write(self._shared / "ensurepip/__init__.py", "")
         write(self._shared / "ensurepip/__main__.py", ENSUREPIP)
         self.mounts = [
-            *([] if Path(sys.base_prefix).is_relative_to("/usr") else [sys.base_prefix]),
+            *([] if PYTHON_PREFIX.is_relative_to("/usr") else [str(PYTHON_PREFIX)]),
             f"{self._shared}:{SHARED}",
             f"{ROOT}/src:{SHARED}/checkout/src",
             f"{packages}:{SHARED}/packages",
-            f"{self._shared}/ensurepip:{sysconfig.get_path('stdlib')}/ensurepip",
+            f"{self._shared}/ensurepip:{Path(sysconfig.get_path('stdlib')).resolve()}/ensurepip",
         ]
 
     def build(self, release: str | None) -> Path:

@@ -8,8 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity.ops.deploy import programs, rolling, startup, upgrade
+from comity.formats.versions import FLOOR
+from comity.ops.deploy import offline_upgrade, programs, rolling, startup, upgrade
 from comity.ops.deploy.deployment import Node
+from comity.ops.deploy.description import Description
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
 from comity.ops.deploy.programs import Contents, Previous, Programs, Release
 from comity.ops.deploy.upgrade import plan_upgrade
@@ -17,8 +19,8 @@ from comity.ops.errors import CommandError
 from comity.ops.hosts.layout import Instance
 from comity.ops.node_status import NodeStatus
 
-A, B, C = (Release(Path("wheel"), version, "0") for version in ("0.3.0", "0.4.0", "0.10.0"))
-FORMATS = {A: 11, B: 12, C: 13}
+OLD, A, B, C = (Release(Path("wheel"), version, "0") for version in ("0.2.0", "0.3.0", "0.4.0", "0.10.0"))
+FORMATS = {OLD: FLOOR - 1, A: FLOOR, B: FLOOR + 1, C: FLOOR + 2}
 BY_PROGRAM = {each.program: each for each in FORMATS}
 NODES = [Node(number, f"host{number}", Host(f"host{number}")) for number in (1, 2, 3)]
 SECOND_NODES = [Node(each.id + 3, each.address, each.host, Instance(1, 2)) for each in NODES]
@@ -44,8 +46,10 @@ class World:
         self.all_nodes = nodes
         self.machines = {each.host: Machine() for each in NODES}
         self.machines[NODES[1].host].backup = A
-        self.cluster, self.format, self.restarts = self, 11, []
+        self.cluster, self.format, self.restarts = self, FLOOR, []
         self.crashing: Release | None = None
+        self.upgrade_status: dict[str, object] | None = None
+        """What the nodes that can finalize say about the upgrade."""
         self.blockers: list[str] = []
         self.stopped_together: list[set[Host]] = []
         self.changes_left, self.data = -1, ("wal",)
@@ -56,6 +60,9 @@ class World:
         monkeypatch.setattr(startup, "update_unit", lambda _: None)
         monkeypatch.setattr(startup, "settings_error", lambda *_: "")
         monkeypatch.setattr(rolling, "check_host", lambda _, node: self.facts(node))
+        monkeypatch.setattr(
+            offline_upgrade, "format_of", lambda at: self.format if self.release_of(at) else 0
+        )
         monkeypatch.setattr(upgrade, "backup_progress", lambda _: None)
 
     def run(self, plan) -> None:
@@ -112,6 +119,8 @@ class World:
 
     # -- the deployment
 
+    exists, description = True, Description()
+
     def report(self, text) -> None: ...
 
     def members(self):
@@ -139,6 +148,7 @@ class World:
                 "version": release.version,
                 "format": self.format,
                 "newest_format": FORMATS[release],
+                "upgrade": self.upgrade_status if FORMATS[release] > self.format else None,
             }
 
         return [NodeStatus(each.id, each.redis, status(self.release_of(each))) for each in self.all_nodes]
@@ -168,5 +178,8 @@ class World:
     def wait(self, pending, watch=str) -> None:
         assert not pending()
 
-    def execute(self, command) -> None:
+    def execute(self, command, *arguments) -> None:
+        if arguments == ("POSTPONE",):
+            self.upgrade_status = {"left_s": 86_400}
+            return
         self.format = min(FORMATS[each.node] for each in self.machines.values())

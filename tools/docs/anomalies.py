@@ -62,10 +62,12 @@ def made() -> dict[Path, str]:
 
 
 def judged(name: str) -> tuple[Reading, Analysis]:
-    """Read a history and check it against every model."""
+    """Read a history and check it against every model. None has final reads."""
     reading = open_history(str(HISTORIES / f"{name}.jsonl"))
     assert reading.data_type is not None
-    return reading, analyse(reading.history, reading.data_type, semantics=reading.semantics)
+    return reading, analyse(
+        reading.history, reading.data_type, semantics=reading.semantics, convergence=False
+    )
 
 
 def about(name: str, analysis: Analysis) -> Verdict | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -74,9 +74,6 @@ SETTINGS = {field.name.replace("_", "-") for field in fields(ServerConfig)} | {
 }
 """The flags of `comity serve` that configuration.md describes as settings."""
 
-Row = tuple[str, str]
-"""The names of an option and its description."""
-
 
 def written() -> str:
     """Return the up-to-date text of the page."""
@@ -86,8 +83,8 @@ def written() -> str:
     for heading, section in SECTIONS.items():
         lines += [f"## {heading}", ""]
         if linked := [name for name in section if name in GUIDES]:
-            rows = [(f"[`comity {name}`](../{GUIDES[name]})", section[name][1]) for name in linked]
-            lines += _table("Command", rows)
+            rows = [f"| [`comity {name}`](../{GUIDES[name]}) | {section[name][1]} |" for name in linked]
+            lines += ["| Command | Description |", "|---|---|", *rows, ""]
         for name in section:
             if name not in GUIDES:
                 lines += _section(name, root.commands[name])
@@ -95,7 +92,7 @@ def written() -> str:
 
 
 def _section(name: str, command: Any) -> Iterator[str]:
-    """Yield the section of a command. Subcommands form a list, and share one table of options."""
+    """Yield the section of a command: its summary and the names of its options. `--help` has the rest."""
     yield from (f"### `comity {name}`", "")
     inner = {part: each for part, each in getattr(command, "commands", {}).items() if not each.hidden}
     usages = {part: [*map(_usage, _parameters(name, each))] for part, each in inner.items()}
@@ -104,9 +101,9 @@ def _section(name: str, command: Any) -> Iterator[str]:
         yield from (f"Every subcommand also accepts `{' '.join(shared)}`.", "")
     for part, each in inner.items():
         usage = " ".join([name, part, *(word for word in usages[part] if word not in shared)])
-        yield f"- `{usage}`: {' '.join(' '.join(_description(each)).split())}"
+        yield f"- `{usage}`: {_summary(each)}"
     if not inner:
-        yield "\n\n".join(_description(command))
+        yield f"`{' '.join([name, *map(_usage, _parameters(name, command))])}`: {_summary(command)}"
     yield ""
     if name == "serve":
         yield from (
@@ -115,8 +112,6 @@ def _section(name: str, command: Any) -> Iterator[str]:
         )
     if name in EXAMPLES:
         yield from (f"See the [examples](../{EXAMPLES[name]}).", "")
-    if rows := _rows(name, inner or {name: command}):
-        yield from _table("Option", rows)
 
 
 def _shared_options(usages: list[list[str]]) -> list[str]:
@@ -126,10 +121,9 @@ def _shared_options(usages: list[list[str]]) -> list[str]:
     return [word for word in usages[0] if word.startswith("[--") and all(word in each for each in usages)]
 
 
-def _description(command: Any) -> list[str]:
-    """Return the paragraphs of a command's help, without its examples."""
-    paragraphs = inspect.cleandoc(command.help).split("\n\n")
-    return [each.removeprefix("\b\n") for each in paragraphs if not each.startswith("\b\nExample")]
+def _summary(command: Any) -> str:
+    """Return the first paragraph of a command's help."""
+    return " ".join(inspect.cleandoc(command.help).partition("\n\n")[0].split())
 
 
 def _parameters(name: str, command: Any) -> list[Any]:
@@ -145,35 +139,8 @@ def _parameters(name: str, command: Any) -> list[Any]:
 
 def _usage(parameter: Any) -> str:
     name = parameter.opts[0].upper() if parameter.param_type_name == "argument" else parameter.opts[0]
+    name = "/".join([name, *parameter.secondary_opts])
     return name if parameter.required else f"[{name}]"
-
-
-def _rows(name: str, commands: Mapping[str, Any]) -> list[Row]:
-    """Return each option once. If subcommands describe it differently, its rows name them."""
-    meanings: dict[str, dict[str, list[str]]] = {}
-    for part, command in commands.items():
-        for names, text in map(_row, _parameters(name, command)):
-            meanings.setdefault(names, {}).setdefault(text, []).append(f"`{part}`")
-    return [
-        (names if len(texts) == 1 else f"{names} of {', '.join(parts)}", text)
-        for names, texts in meanings.items()
-        for text, parts in texts.items()
-    ]
-
-
-def _row(parameter: Any) -> Row:
-    names = list(dict.fromkeys([*parameter.opts, *parameter.secondary_opts]))
-    if parameter.param_type_name == "argument":
-        names = [name.upper() for name in names]
-    default = "on" if parameter.default is True else getattr(parameter.default, "value", parameter.default)
-    text = " ".join((parameter.help or "").split()).replace("|", "\\|")
-    if not (default is None or default is False or default == "" or parameter.show_default is False):
-        text += f" Default: `{default}`."
-    return ", ".join(f"`{name}`" for name in names), text
-
-
-def _table(heading: str, rows: list[Row]) -> list[str]:
-    return [f"| {heading} | Description |", "|---|---|", *(f"| {name} | {text} |" for name, text in rows), ""]
 
 
 def main() -> int:

@@ -29,6 +29,12 @@ Import each of these names from `comity.blocks`. [The library](../library/README
 The arguments of a record, such as `KeyMove` or `Span`, are also its attributes.
 """
 WIDTH = 100
+TITLES = {"crdts": "CRDTs", "commit": "Two-phase commit", "replicated": "Replicated objects"}
+"""The headings of the modules whose names are no headings."""
+ONLY_RETURNED = ("SimulatedClient", "SimulatedProcess")
+"""The classes whose constructors take private objects."""
+ONLY_AWAITED = re.compile(r"(?:See|The asyncio version of) `([\w.]+)`\.")
+"""The docstring of a coroutine that differs from another method in nothing else."""
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 Owners = dict[tuple[ast.stmt, str], str]
 """The class under which each definition, with its docstring, first appears on the page."""
@@ -37,7 +43,11 @@ Owners = dict[tuple[ast.stmt, str], str]
 def names_by_module() -> dict[str, list[str]]:
     """Return the public names under the module of `comity.blocks` that exports them."""
     table = vars(blocks)["_NAMES_BY_MODULE"]
-    return {module: sorted(table[module].split(), key=str.lower) for module in sorted(table)}
+
+    def order(name: str) -> tuple[str, bool]:
+        return name.removeprefix("Async").lower(), name.startswith("Async")
+
+    return {module: sorted(table[module].split(), key=order) for module in sorted(table)}
 
 
 @functools.cache
@@ -150,7 +160,7 @@ def declaration(name: str, node: ast.stmt, is_method: bool = False) -> str:
 
 def constructor(name: str, cls: type, found: dict[str, tuple[ast.stmt, str]]) -> str | None:
     """Return how a class is called, unless only the library creates it or it is an enumeration."""
-    if issubclass(cls, BaseException) or getattr(cls, "_is_protocol", False):
+    if issubclass(cls, BaseException) or getattr(cls, "_is_protocol", False) or name in ONLY_RETURNED:
         return None
     if "__init__" in found:
         body = definition(cls.__module__, cls.__name__)[0].body
@@ -192,10 +202,13 @@ def member_list(
     `fields` is the constructor of a record, whose declarations are not repeated.
     """
     shared: dict[str, list[str]] = {}
+    awaited: dict[str, str] = {}
     for member, (node, text) in found.items():
-        if member.startswith("_"):
+        if member.startswith("_") or text.endswith("Applications do not need it."):
             continue
-        if (owner := owners.setdefault((node, text), name)) != name:
+        if twin := ONLY_AWAITED.fullmatch(text):
+            awaited[member] = twin[1].rpartition(".")[2]
+        elif (owner := owners.setdefault((node, text), name)) != name:
             shared.setdefault(owner, []).append(f"`{member}`")
         elif isinstance(node, ast.AnnAssign) and ast.unparse(node) in fields:
             if text:
@@ -203,8 +216,22 @@ def member_list(
         else:
             item = f"- `{one_line(declaration(member, node, is_method=True))}`"
             yield f"{item}: {one_line(text)}" if text else item
+    if awaited:
+        own, twins = (", ".join(f"`{each}`" for each in names) for names in (awaited, awaited.values()))
+        other = link(name.removeprefix("Async"))
+        yield f"- {own}: " + (f"As in {other}, but awaited." if own == twins else f"{twins} for asyncio.")
     for owner, names in shared.items():
         yield f"- {', '.join(names)}: As in {link(owner)}."
+
+
+def blocking_twin(name: str) -> str | None:
+    """Return the class of which `name` is the asyncio version, if both have the same parameters."""
+    twin = name.removeprefix("Async")
+    if twin == name or twin not in blocks.__all__:
+        return None
+    own, other = (inspect.signature(getattr(blocks, each)).parameters.values() for each in (name, twin))
+    is_same = [(each.name, each.default) for each in own] == [(each.name, each.default) for each in other]
+    return twin if is_same else None
 
 
 def entry(module: str, name: str, owners: Owners) -> Iterator[str]:
@@ -216,13 +243,16 @@ def entry(module: str, name: str, owners: Owners) -> Iterator[str]:
         yield from (f"```text\n{declaration(name, node)}\n```", prose(text))
         return
     found = members(value)
-    if signature := constructor(name, value, found):
+    signature, twin = constructor(name, value, found), blocking_twin(name)
+    if signature and not twin:
         yield f"```text\n{signature}\n```"
     yield prose(text)
-    if signature and "__init__" in found and (arguments := found["__init__"][1]):
+    if twin:
+        yield f"It has the parameters of {link(twin)}."
+    elif signature and "__init__" in found and (arguments := found["__init__"][1]):
         owner = owners.setdefault(found["__init__"], name)
         yield prose(arguments) if owner == name else f"It takes the same arguments as {link(owner)}."
-    for base in (each.__name__ for each in public_bases(value)):
+    for base in (each.__name__ for each in public_bases(value) if each is not Exception):
         yield f"Extends {link(base)}." if base in blocks.__all__ else f"Extends `{base}`."
     fields = signature if signature and "__init__" not in found else ""
     yield "\n".join(member_list(name, found, owners, fields))
@@ -233,7 +263,7 @@ def page() -> str:
     paragraphs = [INTRODUCTION.rstrip()]
     owners: Owners = {}
     for module, names in names_by_module().items():
-        paragraphs.append(f"## comity.blocks.{module}")
+        paragraphs.append(f"## {TITLES.get(module, module.capitalize())}")
         paragraphs += [paragraph for name in names for paragraph in entry(module, name, owners) if paragraph]
     return "\n\n".join(paragraphs) + "\n"
 

@@ -30,11 +30,14 @@ Set an option when you [create a keyspace](../concepts/replication-modes.md#keys
 """
 LOG_MODES = ("chain", "primary-backup", "raft")
 TUNING = {
+    "byzantine": "retry_ns idle_ns keep_log_bytes max_log_bytes chunk_bytes",
     "gossip": "retry_ns max_message_bytes max_unheard_bytes max_buffer_bytes collect_keys scan_keys",
-    "paxos": "max_round_operations max_round_bytes max_cached max_message_bytes max_message_items learn_ns "
-    "reserve_ballots collect_ns collect_window max_tombstones sweep_ns sweep_keys move_window move_bytes",
-    "quorum": "max_repairs handoff_batch settle_ns round_attempts merkle_depth compare_nodes sync_keys "
-    "sync_bytes build_keys collect_ns collect_keys",
+    "paxos": "retry_ns retry_max_ns backoff_ns backoff_max_ns max_round_operations max_round_bytes "
+    "max_cached max_message_bytes max_message_items learn_ns reserve_ballots collect_ns collect_window "
+    "max_tombstones sweep_ns sweep_keys move_window move_bytes",
+    "primary-backup": "read_expiry_ns silent_ns eager_commit commit_notify_ns join_lag_entries",
+    "quorum": "retry_ns heartbeat_ns max_repairs handoff_batch settle_ns round_attempts merkle_depth "
+    "compare_nodes sync_keys sync_bytes build_keys collect_ns collect_keys",
 }
 """The options that only size or pace internal work. The page gives their defaults, but no description."""
 UNITS = {"ns": {"s": 10**9, "ms": 10**6}, "bytes": {"MiB": 1 << 20, "KiB": 1 << 10}}
@@ -76,7 +79,7 @@ def rows(options: type[msgspec.Struct], tuning: list[str]) -> list[str]:
         listed = ", ".join(f"`{name}={defaults[name]}`" for name in tuning)
         found += [
             "",
-            f"{source} describes the options for batches and background work. Their defaults are {listed}.",
+            f"{source} describes the options that pace internal work. Their defaults are {listed}.",
         ]
     return found
 

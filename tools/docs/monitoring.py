@@ -13,11 +13,12 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
+from comity.etcd.metrics import Readings
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.runtime.alert_rules import RULES
 from comity.node.status.alert_manager import NO_LEADER_ALERT
 from comity.node.status.cluster import Resources
-from comity.observe.metrics import describe_metrics
+from comity.observe.metrics import describe_families, describe_metrics
 from comity.protocols import load
 from comity.replica import Member
 from comity.store.engines.memory import MemoryEngine
@@ -27,6 +28,7 @@ PAGE = HERE.parent / "reference" / "alerts.md"
 METRICS = HERE.parent / "reference" / "metrics.md"
 ABOVE, BELOW = "|---|---|---|---|\n", "\n## Suggested alerts"
 """The text immediately before and after the rows of the metrics table."""
+FRONTS = "\n## etcd fronts"
 RULES_FILE = HERE / "prometheus-rules.yml"
 GRAFANA = HERE / "grafana.json"
 MIN_STEP = "1m"
@@ -120,12 +122,23 @@ def metrics() -> str:
     config = HostConfig(node=1, members=(Member(1, ""),))
     hooks = DriverHooks(resources=lambda: Resources(certificate_ends_s=1))
     host = Host(config, WriteAheadLog.recover([]), MemoryEngine(), load(), 1, hooks=hooks)
-    rows = [
-        f"| `{name}` | {kind} | {', '.join(f'`{label}`' for label in labels)} | {text} |"
-        for name, kind, labels, text in describe_metrics(host)
-    ]
     before, _, rest = METRICS.read_text().partition(ABOVE)
-    return before + ABOVE + "\n".join(rows) + "\n" + BELOW + rest.partition(BELOW)[2]
+    between, _, after = rest.partition(FRONTS)[2].partition(ABOVE)
+    node_rows, front_rows = (
+        rows(describe_metrics(host)),
+        rows(describe_families(Readings({}, {}, {}).collect())),
+    )
+    return "".join(
+        (before, ABOVE, node_rows, FRONTS, between, ABOVE, front_rows, BELOW, after.partition(BELOW)[2])
+    )
+
+
+def rows(metrics: list[tuple[str, str, tuple[str, ...], str]]) -> str:
+    """Return the rows of a table of metrics."""
+    return "".join(
+        f"| `{name}` | {kind} | {', '.join(f'`{label}`' for label in labels)} | {text} |\n"
+        for name, kind, labels, text in metrics
+    )
 
 
 def prometheus() -> str:

@@ -82,30 +82,18 @@ def _origin(sample: dict) -> str:
     )
 
 
-def _survivors(sample: dict) -> str:
-    """The harmful mutants that the related tests missed, and those of data that the generated runs missed."""
-    rows = [["Missed in", "Label", "Missed by", "Now caught by"], ["---"] * 4]
-    for each in sample["mutants"]:
-        related = each["related"]["by"] if _status(each, "related") in CAUGHT else None
-        if each["label"] == "harmless" or _status(each, "generated") in CAUGHT:
-            continue
-        if each["label"] == "data" or not related:
-            test = each.get("now_caught_by") or related
-            catcher = f"`{test.removeprefix('tests/')}`".replace("|", "\\|") if test else "nothing"
-            place = f"`{each['file']}::{each['function']}`"
-            rows.append([place, each["label"], "generated runs" if related else "all", catcher])
-    return _table(rows) if rows[2:] else ""
-
-
-def _conditions_only(sample: dict) -> str:
-    """A sample with one verdict for each mutant, and labels only for the misses."""
-    caught = sum(each["status"] in CAUGHT for each in sample["mutants"])
-    harmful = [each for each in sample["mutants"] if each.get("label") == "harmful"]
+def _uncaught(sample: dict) -> str:
+    """A sentence on the harmful mutants that no test is known to catch, including later tests."""
+    harmful = [each for each in sample["mutants"] if each["label"] != "harmless"]
+    uncaught = Counter(
+        each["label"]
+        for each in harmful
+        if "now_caught_by" not in each and not any(_status(each, stage) in CAUGHT for stage in STAGES)
+    )
     return (
-        f"\nThe latest sample (seed {sample['seed']}, commit {sample['commit']}) had only conditions, from"
-        f" eight areas, and only its misses were labelled, afterwards.\nThe related tests caught {caught} of"
-        f" {len(sample['mutants'])}. Of the misses, {len(harmful)} were harmful, and tests now catch"
-        f" {sum('now_caught_by' in each for each in harmful)} of these.\n"
+        f"\nWith the tests that were written for its misses, the suite catches"
+        f" {len(harmful) - uncaught.total()} of the sample's {len(harmful)} harmful mutants."
+        f" It misses {uncaught['data']} for data.\n"
     )
 
 
@@ -114,6 +102,4 @@ def section(samples: list[dict]) -> str:
     if not samples:
         return METHOD
     sample = samples[-1]
-    if "population" not in sample:
-        return METHOD + _conditions_only(sample)
-    return METHOD + _shares(sample) + _origin(sample) + _survivors(sample)
+    return METHOD + _shares(sample) + _origin(sample) + _uncaught(sample)

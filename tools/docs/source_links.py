@@ -1,4 +1,4 @@
-"""An MkDocs hook for links into `src/`, which work in the repository but have no target on the site.
+"""An MkDocs hook for links to `src/` and the changelog, which have no target on the site.
 
 Each such link is replaced by its text. A link to a missing file is a warning, which fails a strict build.
 """
@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-SOURCE_LINK = re.compile(r"\[([^\[\]]+)\]\(((?:\.\./)+src/[^)#\s]*)(?:#[^)\s]*)?\)")
+SOURCE_LINK = re.compile(r"\[([^\[\]]+)\]\(((?:\.\./)+(?:src/[^)#\s]*|CHANGELOG\.md))(?:#[^)\s]*)?\)")
 
 # MkDocs counts only the warnings of loggers below "mkdocs".
 log = logging.getLogger("mkdocs.hooks.source_links")

@@ -37,9 +37,10 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: localhost/comity:0.8.0
+      image: localhost/comity:0.9.0
       # Add --at for an earlier recovery point than the latest.
-      args: [restore, "$(BACKUP_URL)", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml]
+      args: [restore, "$(BACKUP_URL)", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml,
+             --keep-reporting]
       envFrom:
         - configMapRef: {name: comity-backup}
         - secretRef: {name: comity-bucket, optional: true}

@@ -25,20 +25,23 @@ from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.backup.node_tables import SKIPPED_GROUP_IDS, NodeTables
 from comity.backup.replay import ProgressCallback
+from comity.backup.restore_online import mark_in
 from comity.backup.shard_copy import clear_group, copy_shard
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
-from comity.keyspaces import databases
+from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, with_groups
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.runtime.dynamic_config import URL_SETTINGS
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING, SESSION_ID_SETTING
 from comity.protocols import load
 from comity.protocols.engine.contract import Claim
 from comity.replica import LINEARIZABLE, View
 from comity.security.chain import Line
+from comity.security.revocations import without_tokens
 from comity.server.audit import AuditLog
 from comity.server.config import ServerConfig
 from comity.server.driver import AsyncioDriver
@@ -50,6 +53,8 @@ from comity.store.engines import layout
 from comity.store.persistence.meta import EMPTY, encode_meta
 from comity.system.limits import scaled_cache_bytes
 
+ALLOW_SETTING = "comity-allow"
+"""The one per-node override that a restore keeps, because a node would be open to all without it."""
 SKIPPED_EPOCHS = 1 << 20
 """Like `SKIPPED_GROUP_IDS`, for the epochs of attached rows in an external backend."""
 MAX_LOG_ENTRIES_PER_S = 1 << 12
@@ -110,13 +115,15 @@ def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0
         keyspaces=groups,
         cluster_key=secrets.token_hex(32),
         format=SUPPORTED.newest,
-        settings={
-            name: value
-            for name, value in old.settings.items()
-            if name not in (CLUSTER_ID_SETTING, SESSION_ID_SETTING)
+        settings=_restored_settings(image),
+        node_overrides={
+            each: {ALLOW_SETTING: own[ALLOW_SETTING]}
+            for each, own in old.node_overrides.items()
+            if ALLOW_SETTING in own
         },
         libraries=old.libraries,
         users=old.users,
+        revoked=without_tokens(old.revoked),
         acl_enforced=bool(old.users),
         shards={
             name: replace(shards, groups=tuple(number and number + shift for number in shards.groups))
@@ -137,7 +144,17 @@ def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0
         catalogue, numbers = with_groups(catalogue, name, wanted, [alone])
         shards = {**catalogue.shards, name: replace(image.shard_maps[name], groups=numbers)}
         catalogue = definition.with_group_fields(replace(catalogue, shards=shards), name, replicas=3)
+        catalogue = spared.with_mark(catalogue, name, mark_in(image, name))
     return definition.with_origins(catalogue)
+
+
+def _restored_settings(image: Image) -> dict[str, str]:
+    left_out = (CLUSTER_ID_SETTING, SESSION_ID_SETTING, *(() if image.keeps_reporting else URL_SETTINGS))
+    return {
+        name: value
+        for name, value in spared.settings_with_marks(image.catalogue).items()
+        if name not in left_out
+    }
 
 
 def _restored_claim(space: str, version_jump: int) -> str:
@@ -218,7 +235,7 @@ def _write_initial_state(
     each keyspace that this has restored.
     """
     control, min_shift = image.machines[0], tables.shift if tables else 0
-    index = max(int(time.time()) * MAX_LOG_ENTRIES_PER_S, control.applied + (1 << 32))
+    index = max(int(time.time()) * MAX_LOG_ENTRIES_PER_S, control.applied + definition.RESTORED_VERSION)
     catalogue = with_decision(
         restored_catalogue(image, node.settings.node, index, min_shift), record[0].at_ms, record[0].what
     )
@@ -253,7 +270,7 @@ def _write_initial_state(
         )
     engine.sync()
     secret = ClusterKeyFile()
-    secret.use_directory(node.settings.data)
+    secret.use_directory(node.settings.data, node.cipher())
     secret.write(catalogue.cluster_key)
     audit = AuditLog(str(Path(node.settings.data, "audit")), cipher=node.cipher())
     audit.append(record)

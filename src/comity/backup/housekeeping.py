@@ -3,8 +3,8 @@
 Compaction copies segments byte for byte, so it keeps every recovery point and encrypts no data again. It
 writes a bundle, reads it back, and only then deletes the segments. A crash in between leaves both copies, and
 the next pass finishes the work. The small bundles that the spool writes to a slow target are merged in the
-same way, but deleted only by the next pass: a reader of an earlier release takes a listed bundle that
-disappears for expired, and does not look for a new one. Any other bundle stays in place until it expires.
+same way, but deleted only by the next pass: a reader may have listed them just before.
+Any other bundle stays in place until it expires.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Housekeeper:
         self._small: dict[BundleName, dict[PackName, int]] = {}
         """The index of each small bundle."""
 
-    def run_once(self, now_ms: int, *, compact: bool = True) -> str:
+    def run_once(self, now_ms: int) -> str:
         """Make one pass, and return its first error or "". Retention comes first, because it frees the space
         that a new bundle needs.
         """
@@ -116,8 +116,7 @@ class Housekeeper:
         except BackupError as error:
             errors.append(f"could not remove expired segments: {error}")
         try:
-            if compact:
-                self.compact()
+            self.compact()
         except BackupError as error:
             errors.append(f"could not compact segments: {error}")
         for text in errors:

@@ -10,7 +10,6 @@ from functools import cached_property
 from itertools import chain
 
 from comity.formats.keyspace_names import key_prefix, label_of
-from comity.formats.versions import WITH_SIBLING_CONTEXTS
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
@@ -28,6 +27,8 @@ from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.state.probe_keys import without_probe_keys
 from comity.store.state.txn_table import TxnId
 
+WITH_SIBLING_CONTEXTS = 11
+"""The first cluster format whose backups hold all siblings of a key."""
 NO_ORIGIN = (0, 0)
 """The (node ID, incarnation) given to the state machines of a restore. It matches no node that proposed a log
 entry, so applying entries produces no client replies.
@@ -87,6 +88,8 @@ class Image:
     matched_digests: int = 0
     adopt_external: bool = False
     """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
+    keeps_reporting: bool = False
+    """Whether such a cluster sends alerts and traces where the old one did, which a mere copy must not."""
     siblings: dict[int, dict[bytes, list[bytes]]] = field(default_factory=dict)
     """By group, all values of the keys that have several; see `split_siblings`. `machines` has the newest."""
     is_stored: bool = False

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
 from comity.backup.archive import Archive, restorable_points, restorable_spans
-from comity.backup.errors import format_time
+from comity.backup.coverage import Coverage
+from comity.backup.errors import DamageError, format_time
 from comity.backup.format import WHOLE
 from comity.backup.point_order import newest_recovery_point
 from comity.replica import NEVER
@@ -25,6 +27,8 @@ class Inventory(NamedTuple):
     spans: list[tuple[int, int]]
     has_latest: bool
     warnings: list[str]
+    uncovered: str = ""
+    """The keyspaces that the latest point lacks, because they were in external backends."""
 
 
 def take_inventory(archive: Archive) -> Inventory:
@@ -53,4 +57,7 @@ def take_inventory(archive: Archive) -> Inventory:
             f"the latest recovery point, {format_time(latest.at_ms)} UTC, needs segments that are missing or "
             f"corrupt{'; restore a listed one with --at' if spans else ''}"
         )
-    return Inventory(len(listing), sum(listing.values()), spans, has_latest, warnings)
+    uncovered = ""
+    with suppress(DamageError):  # `comity backup verify` reports a damaged segment in a bundle.
+        uncovered = Coverage(external=archive.read_pack(latest).external).uncovered if latest else ""
+    return Inventory(len(listing), sum(listing.values()), spans, has_latest, warnings, uncovered)

@@ -127,8 +127,8 @@ def latest_among(generations: Collection[Generation], known: str) -> list[Genera
     return sorted(latest or present.values(), key=lambda each: -each.last_ms)
 
 
-def successor_warnings(archive: Archive) -> list[str]:
-    """Name the backups that began after this one, as far as they can be seen. This never fails."""
+def successors(archive: Archive) -> list[str]:
+    """Return the backups that began after this one, as far as they can be seen. It never fails."""
     root, later = root_of(archive.url), set[str]()
     with suppress(BackupError):
         names = archive.target.sizes()
@@ -138,7 +138,12 @@ def successor_warnings(archive: Archive) -> list[str]:
             later.update(link.url for link in links if last_ms <= link.until_ms)
         folders = restored_folders(names if root == archive.url else target_at(root).sizes())
         later.update(url for each in folders if (url := f"{root}/{each}") > archive.url)
+    return sorted(later)
+
+
+def successor_warnings(archive: Archive) -> list[str]:
+    """Name the `successors` of a backup."""
     return [
         f"a later backup is in {url}, and may have newer data; to use it, name that URL"
-        for url in sorted(later)
+        for url in successors(archive)
     ]

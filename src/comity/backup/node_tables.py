@@ -22,9 +22,9 @@ from comity.system.files import move, sync_directory
 
 SKIPPED_GROUP_IDS = 1 << 20
 """The number of group IDs left unused, since the old cluster may have allocated more after the backup."""
-UNLISTED_GROUP_IDS = 1 << 16
-"""An allowance for the IDs that a recovery point does not list, such as those of dropped keyspaces. If the
-replayed catalogue shows that it was too small, the records are copied instead.
+UNLISTED_GROUP_IDS = 1 << 20
+"""An allowance for the IDs that a recovery point does not list, such as those of dropped keyspaces and gaps.
+If the replayed catalogue shows that it was too small, the records are copied instead.
 """
 
 

@@ -55,7 +55,7 @@ def next_position(names: Iterable[PackName], position_of: PositionOf) -> int:
 
 
 def following_run(run: str) -> str:
-    """Return an ID that sorts after `run`, since earlier releases continue the run with the greatest ID."""
+    """Return an ID that sorts after `run`."""
     stem, _, count = run.partition("_again")
     return f"{stem}_again{int(count or 0) + 1:04}"
 

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from comity.backup.errors import OutageError, TargetError
 from comity.backup.runtime import SYSTEM, Runtime
@@ -67,7 +67,7 @@ def attempt_timeout_s(upload_bytes: int) -> int:
     return timeout_s
 
 
-class _Attempts(Generic[T]):
+class _Attempts[T]:
     """The attempts at one request, each on a thread of its own. Times are monotonic seconds."""
 
     def __init__(self, request: Callable[[Advance], T], runtime: Runtime) -> None:

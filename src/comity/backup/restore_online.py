@@ -9,7 +9,7 @@ from itertools import chain
 
 from comity.backup.image import Image
 from comity.formats.keyspace_names import key_prefix
-from comity.keyspaces import indexes
+from comity.keyspaces import indexes, spared
 from comity.keyspaces.feeds import named_keyspaces
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
@@ -30,6 +30,14 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
     if shards.partition != WHOLE:
         args += ["PARTITION", shards.partition]
     return [*args, "SHARDS", str(len(shards.groups))] if shards.partition == SLOTS else args
+
+
+def mark_in(image: Image, keyspace: str) -> str:
+    """Return the mark with which flushes have spared a keyspace."""
+    is_byzantine = any(
+        each.name == keyspace and each.replication == "byzantine" for each in image.groups.values()
+    )
+    return spared.ALL if is_byzantine else spared.mark_of(image.catalogue, keyspace)
 
 
 def source_keyspaces(image: Image, keyspace: str) -> list[str]:

@@ -15,9 +15,10 @@ from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, Entries, GroupManifest, Pack, PackName
 from comity.backup.spool import Spool
-from comity.formats.versions import WITH_CONTINUED_BACKUPS
 from comity.replica.logged.segment_backlog import last_checksum
 
+WITH_CONTINUED_BACKUPS = 13
+"""The first cluster format whose segments record what a continued run needs."""
 MAX_REREAD_BYTES = 128 << 20
 """The segments of a recovery point are read before it is continued if they have at most this size."""
 
@@ -31,7 +32,6 @@ class Continuation(NamedTuple):
     """The sizes of the segments from `point.first` on, in order."""
     logs: dict[int, GroupManifest]
     """The restorable logs as of the last segment, by group ID."""
-    format: int
     unread: list[PackName]
     """The needed segments of which only the sizes were checked."""
 
@@ -53,7 +53,7 @@ def find_continuation(spool: Spool) -> Continuation | None:
         return None  # A process that had reason to abandon this run was interrupted.
     pack = archive.read_pack(point)
     if pack.format < WITH_CONTINUED_BACKUPS:
-        raise BackupError("the last recovery point precedes `comity upgrade finalize`")
+        raise BackupError("the last recovery point is in a format that cannot be continued")
     if pack.moment is None or pack.cluster not in ("", archive.cluster):
         raise BackupError(f"{archive.url}/{point} has no recovery point of this cluster")
     sizes = {name: size for name, size in listing.items() if name.run == run and name.number >= point.first}
@@ -62,7 +62,7 @@ def find_continuation(spool: Spool) -> Continuation | None:
         number: each for number, each in pack.moment.groups.items() if each.base and not each.group.holders
     }
     later = archive.read_packs([name for name in sizes if name.number > point.number])
-    return Continuation(point, sizes, _advanced(logs, later), pack.format, unread)
+    return Continuation(point, sizes, _advanced(logs, later), unread)
 
 
 def _check_segments(

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from comity.backup.format import Pack, PackName
 from comity.backup.point_order import log_position
 from comity.backup.spool import Spool
-from comity.formats.versions import WITH_CONTINUED_BACKUPS
 
 
 class RunWriter:
@@ -37,11 +36,9 @@ class RunWriter:
         if pack.moment is not None:
             while len(self._sizes) > name.number - name.first:
                 self._total_bytes -= self._sizes.popleft()
-        if pack.format >= WITH_CONTINUED_BACKUPS:
-            pack = replace(pack, previous=self._previous)
-            if pack.moment is not None:
-                pack = replace(pack, cluster=self._spool.archive.cluster, earlier_bytes=self._total_bytes)
+        pack = replace(pack, previous=self._previous)
         if pack.moment is not None:
-            pack = replace(pack, min_position=self.min_position)
+            cluster, earlier_bytes = self._spool.archive.cluster, self._total_bytes
+            pack = replace(pack, cluster=cluster, earlier_bytes=earlier_bytes, min_position=self.min_position)
         self.last_position = max(self.last_position, log_position(pack) or 0)
         self.count({name: self._spool.add(name, pack)})

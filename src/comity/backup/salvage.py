@@ -107,7 +107,9 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
     The replicas of leaderless keyspaces are merged into `engine`, which must be empty.
     """
     first = most_recent_host(hosts)
-    image = Image(first.backup.describe_groups(), {0: first.default.machine}, adopt_external=True)
+    image = Image(
+        first.backup.describe_groups(), {0: first.default.machine}, adopt_external=True, keeps_reporting=True
+    )
     floors = {group.number: max(group.floor, default=b"") for group in image.catalogue.keyspaces.values()}
     remains = []
     for number in dict.fromkeys(

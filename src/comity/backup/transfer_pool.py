@@ -25,7 +25,7 @@ def is_abandoned() -> bool:
     return abandoned is not None and abandoned.is_set()
 
 
-def fulfil(future: Future[T], work: Callable[[], T]) -> None:
+def fulfil[T](future: Future[T], work: Callable[[], T]) -> None:
     """Call `work`, and give its result or exception to `future`."""
     try:
         future.set_result(work())

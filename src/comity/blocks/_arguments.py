@@ -6,10 +6,9 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from uuid import UUID
 
-from comity.parsing.python_arguments import warn_caller
 from comity.units import SECOND_NS
 
 MAX_INTEGER = (1 << 31) - 1
@@ -21,8 +20,7 @@ _CLOCKS_IN_OTHER_UNITS: tuple[object, ...] = (
     datetime.utcnow,
 )
 
-T = TypeVar("T")
-AnyKey: TypeAlias = str | bytes | int | UUID
+type AnyKey = str | bytes | int | UUID
 
 
 def integer(name: str, value: int, low: int = 1, high: int = MAX_INTEGER) -> int:
@@ -51,11 +49,11 @@ def number(name: str, value: float) -> float:
 
 
 def clock_function(clock: Callable[[], float]) -> Callable[[], float]:
-    """Return `clock` if it can be called."""
+    """Return `clock` if it can be called, and is not known to return another unit."""
     if not callable(clock):
         raise TypeError(f"clock must be a function that returns seconds, not {clock!r}")
     if clock in _CLOCKS_IN_OTHER_UNITS:
-        warn_caller(f"clock must return seconds, as time.time does, but {clock.__name__} does not")
+        raise TypeError(f"clock must return seconds, as time.time does, but {clock.__name__} does not")
     return clock
 
 
@@ -100,7 +98,7 @@ def reject_single_string(name: str, values: Iterable[object]) -> None:
         raise TypeError(f"{name} must be a collection such as a list, not a single string")
 
 
-def collection(name: str, values: Iterable[T]) -> list[T]:
+def collection[T](name: str, values: Iterable[T]) -> list[T]:
     """Return the elements of any iterable but a string."""
     reject_single_string(name, values)
     try:
@@ -110,7 +108,7 @@ def collection(name: str, values: Iterable[T]) -> list[T]:
     return list(elements)
 
 
-def with_weights(name: str, given: Iterable[T], weights: Iterable[Any] | None) -> list[tuple[T, Any]]:
+def with_weights[T](name: str, given: Iterable[T], weights: Iterable[Any] | None) -> list[tuple[T, Any]]:
     """Pair each element with its weight, from a list in the same order or a mapping. The default is 1."""
     listed = collection(name, given)
     if weights is None:
@@ -120,7 +118,9 @@ def with_weights(name: str, given: Iterable[T], weights: Iterable[Any] | None) -
             raise ValueError(f"weights has {unknown[0]!r}, which is not one of the {name}")
         weights = [weights.get(each, 1) for each in listed]
     elif isinstance(given, set | frozenset) or isinstance(weights, set | frozenset):
-        warn_caller(f"a set has no order, so the weights go to arbitrary {name}: pass weights as a dict")
+        raise TypeError(
+            f"a set has no order, so the weights would go to arbitrary {name}: pass weights as a dict"
+        )
     weights = collection("weights", weights)
     if len(weights) != len(listed):
         raise ValueError(f"there are {len(listed)} {name} but {len(weights)} weights")

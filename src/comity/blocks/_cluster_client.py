@@ -8,6 +8,7 @@ from typing import Any
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory, diverts
+from comity.blocks.programs.lives import refuse_in_forked_child
 from comity.blocks.programs.output import current_process
 from comity.blocks.programs.traffic import Tap
 from comity.checkers import Event
@@ -28,14 +29,25 @@ _STEP_NS = 250 * MICROSECOND_NS
 _REPLY_TIMEOUT_NS = 30 * SECOND_NS
 
 
-def wait_until(cluster: Cluster, condition: Callable[[], object], timeout_ns: int) -> bool:
-    """Let virtual time pass until `condition()` is true, and return whether that happened in time."""
+def wait_until(
+    cluster: Cluster,
+    condition: Callable[[], object],
+    timeout_ns: int,
+    step: Callable[[int], None] | None = None,
+) -> bool:
+    """Let virtual time pass until `condition()` is true, and return whether that happened in time.
+
+    `step` lets some nanoseconds pass. Without it, only the nodes run meanwhile.
+    """
     world = cluster.world
     deadline_ns = world.now_ns + timeout_ns
     while not condition():
         if world.now_ns >= deadline_ns:
             return False
-        world.run_until(world.now_ns + _STEP_NS)
+        if step is None:
+            world.run_until(world.now_ns + _STEP_NS)
+        else:
+            step(_STEP_NS)
     return True
 
 
@@ -67,6 +79,7 @@ class Connection(RespConnection):
 
     def send(self, command: Command) -> None:
         """Send a command, whose reply `reply` waits for."""
+        refuse_in_forked_child()
         request, words = encode_command(command), list(map(argument_bytes, command))
         name = words[0].upper()
         if diverts(words):

@@ -130,7 +130,7 @@ class CommandHistory:
         try:
             name, key, *arguments = (word.decode() for word in words)
             modelled.command(name.upper(), arguments)
-        except (UnicodeDecodeError, modelled.BadArguments):
+        except UnicodeDecodeError, modelled.BadArguments:
             return None
         return Event(self._commands, EventType.INVOKE, name.upper(), key, tuple(arguments), self._now_ns())
 

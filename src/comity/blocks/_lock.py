@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import warnings
 
 _RENEWAL_LOCKS: dict[int, threading.RLock] = {}
 """By process ID, so that no child waits for a thread of its parent."""
@@ -17,14 +16,12 @@ class CopyableLock:
         self._lock = threading.RLock()
         self._creator_pid = self._lock_pid = os.getpid()
 
-    def warn_if_inherited(self, node: object) -> None:
-        """Warn in a forked child that the owner's ID may not be unique. It is, if only this child uses it."""
+    def reject_if_inherited(self, node: object) -> None:
+        """Raise `RuntimeError` in a forked child, where the owner's ID may not be unique."""
         if self._creator_pid != os.getpid():
-            warnings.warn(
+            raise RuntimeError(
                 f"the node ID {node!r} was inherited in a fork, so another process may use it too; "
-                "create the object after the fork, with an ID of its own",
-                RuntimeWarning,
-                stacklevel=3,
+                "create the object after the fork, with an ID of its own"
             )
 
     def __enter__(self) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import warn_of_single_address, warn_of_weighted_pairs
+from comity.blocks._node_ids import reject_single_address, reject_weighted_pairs
 from comity.blocks._subclasses import Subclassable
-from comity.parsing.python_arguments import warn_caller, warn_of_weights
+from comity.parsing.python_arguments import reject_weights
 from comity.placement.balancers import BALANCERS, Balancer, RoundRobin
 from comity.system.forks import after_fork
 
@@ -56,7 +56,7 @@ def _check_load(server: Server) -> None:
 
 
 @dataclass(slots=True, eq=False)
-class _Member(Generic[T]):
+class _Member[T]:
     server: T
     name: str
     weight: int
@@ -65,7 +65,7 @@ class _Member(Generic[T]):
 
 
 @dataclass(slots=True)
-class _Share(Generic[T]):
+class _Share[T]:
     """One unit of a member's weight. The algorithms choose among shares, and so need not know of weights."""
 
     member: _Member[T]
@@ -102,7 +102,7 @@ def _servers_and_algorithm(arguments: Sequence[Any], named: dict[str, Any]) -> t
     return named.get("servers"), named.get("algorithm", "two-choices")
 
 
-class LoadBalancer(Subclassable, Generic[T]):
+class LoadBalancer[T](Subclassable):
     """`LoadBalancer(servers, algorithm="two-choices")` chooses one of `servers`, any objects, for each call.
 
     `algorithm` is `two-choices`, `round-robin`, `least-connections`, `consistent-hashing` or
@@ -144,7 +144,9 @@ class LoadBalancer(Subclassable, Generic[T]):
         if name is not None and not callable(name):
             raise TypeError(f"name must be a function that returns a server's name, not {name!r}")
         if name is not None and algorithm != "consistent-hashing":
-            warn_caller(f"{algorithm} ignores name: only consistent-hashing uses it")
+            raise ValueError(
+                f"{algorithm} uses no name: leave it out, or pass algorithm='consistent-hashing'"
+            )
         self._algorithm, self._name, self._lock = algorithm, name or _default_name, CopyableLock()
         generator = random.Random(seed)
         if seed is None:
@@ -247,8 +249,8 @@ class LoadBalancer(Subclassable, Generic[T]):
         if key is None and self._algorithm == "consistent-hashing":
             raise ValueError("consistent-hashing needs the key of the request")
         if key is not None and self._algorithm != "consistent-hashing":
-            warn_caller(
-                f"{self._algorithm} ignores the key: to keep a key on one server, use consistent-hashing"
+            raise ValueError(
+                f"{self._algorithm} uses no key: leave it out, or pass algorithm='consistent-hashing'"
             )
         return b"" if key is None else key_bytes(key)
 
@@ -287,19 +289,19 @@ def _weighted(servers: Any, weights: Any) -> list[tuple[Any, int]]:
     """Pair each server with its weight."""
     if servers is None and weights is None:
         return []
-    warn_of_single_address("servers", servers)
+    reject_single_address("servers", servers)
     if weights is None and isinstance(servers, Mapping):
         weights = servers
     if not (weighted := with_weights("servers", servers, weights)):
         raise ValueError("servers must not be empty: use LoadBalancer(algorithm) to add them later")
     if weights is None:
-        warn_of_weighted_pairs("servers", [server for server, _ in weighted])
+        reject_weighted_pairs("servers", [server for server, _ in weighted])
     elif isinstance(servers, Mapping) and weighted != list(servers.items()):
-        warn_of_weights("servers", servers, "weights takes their place")
+        reject_weights("servers", servers, "weights takes their place")
     return weighted
 
 
-def _shares(members: Sequence[_Member[T]]) -> list[_Share[T]]:
+def _shares[T](members: Sequence[_Member[T]]) -> list[_Share[T]]:
     """Return the members' shares, interleaved so that round robin sends a heavy server no long burst."""
     average = fmean([member.load for member in members if member.load is not None] or [1.0])
     spread = [((unit + 0.5) / each.weight, unit, each) for each in members for unit in range(each.weight)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, NoReturn, Self, TypeAlias
+from typing import Any, NoReturn, Self
 
 from comity import clocks
 from comity.blocks._arguments import clock_function, duration_ns, in_seconds, integer
@@ -26,7 +26,7 @@ _SYSTEM_CLOCK = time.time
 """The default of `clock`, also if a test replaces `time.time` later."""
 _MAX_TIME = (1 << 64) - 1
 _STAMP_DIGITS = len(str(_MAX_TIME))
-_Counts: TypeAlias = Mapping[Any, int] | list[int] | clocks.VectorClock
+type _Counts = Mapping[Any, int] | list[int] | clocks.VectorClock
 
 
 class _ScalarClock:
@@ -64,7 +64,7 @@ class _ScalarClock:
         """
         if self._node_id is None:
             raise ValueError(f"a stamp needs a node ID: create the clock as {type(self).__name__}(node_id)")
-        self._lock.warn_if_inherited(self._node_id)
+        self._lock.reject_if_inherited(self._node_id)
         return f"{self.increment():0{_STAMP_DIGITS}}@{self._node_id}"
 
     def _advance(self, received: int | None) -> int:
@@ -205,14 +205,14 @@ class VectorTime(dict[int | str, int]):
     def __contains__(self, node: object) -> bool:
         try:
             key = node_key("a node ID", node)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             key = None
         return super().__contains__(canonical_id(node)) or super().__contains__(key)
 
     def __eq__(self, other: object) -> bool:
         try:
             return self._value == _vector(other)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return NotImplemented
 
     def __ne__(self, other: object) -> bool:
@@ -281,7 +281,7 @@ class VectorClock:
 
     def increment(self) -> VectorTime:
         """Count a local event, such as sending a message, and return its time."""
-        self._lock.warn_if_inherited(self._node_id)
+        self._lock.reject_if_inherited(self._node_id)
         with self._lock:
             self._value = self._value.tick(self._key)
             return self.time
@@ -293,7 +293,7 @@ class VectorClock:
         """
         received = _vector(received_clock)
         self._check_nodes(received.nodes())
-        self._lock.warn_if_inherited(self._node_id)
+        self._lock.reject_if_inherited(self._node_id)
         with self._lock:
             self._value = self._value.receive(self._key, received)
             return self.time

@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -27,7 +27,7 @@ from comity.blocks._arguments import (
     number,
 )
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import NodeId, node_key, warn_of_single_address
+from comity.blocks._node_ids import NodeId, node_key, reject_single_address
 from comity.blocks._subclasses import Subclassable
 from comity.detectors import Status
 from comity.detectors.beats import BeatDetector
@@ -131,8 +131,8 @@ def _wire_id(name: str, node: object) -> int:
     return 1 << 61 | xxh3_64_intdigest(f"{key}".encode()) >> 3
 
 
-def _by_wire_id(members: Iterable[Node]) -> dict[int, Node]:
-    warn_of_single_address("members", members)
+def _by_wire_id[Node: NodeId](members: Iterable[Node]) -> dict[int, Node]:
+    reject_single_address("members", members)
     return {_wire_id("a member", member): member for member in collection("members", members)}
 
 
@@ -143,7 +143,7 @@ def _incarnation(given: int | None) -> int:
     return integer("incarnation", given, 0, MAX_INCARNATION)
 
 
-class _GroupDetector(_Verdicts, Subclassable, Generic[Node]):
+class _GroupDetector[Node: NodeId](_Verdicts, Subclassable):
     _detector: detectors.Detector
 
     def __init__(self, node: Node, members: Iterable[Node], clock: Callable[[], float]) -> None:

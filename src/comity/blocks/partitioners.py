@@ -12,15 +12,15 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
 from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
-from comity.blocks._node_ids import NodeId, plain_id, warn_of_single_address, warn_of_weighted_pairs
+from comity.blocks._node_ids import NodeId, plain_id, reject_single_address, reject_weighted_pairs
 from comity.blocks._subclasses import Subclassable
-from comity.parsing.python_arguments import warn_caller, warn_of_weights
+from comity.parsing.python_arguments import reject_weights
 from comity.placement import HASH, RANGE, SLOTS, Shards, initial_shards
 from comity.protocols.quorum import preference
 
@@ -40,10 +40,9 @@ if TYPE_CHECKING:
 else:
     Node = TypeVar("Node", bound=NodeId)
 Key = TypeVar("Key", bound=AnyKey)
-Partitioner = TypeVar("Partitioner", covariant=True)  # noqa: PLC0105
 
 
-class KeyMove(NamedTuple, Generic[Key, Node]):
+class KeyMove[Key: AnyKey, Node: NodeId](NamedTuple):
     """A key whose owner changes from `source` to `target`."""
 
     key: Key
@@ -51,7 +50,7 @@ class KeyMove(NamedTuple, Generic[Key, Node]):
     target: Node
 
 
-class RangeMove(NamedTuple, Generic[Node]):
+class RangeMove[Node: NodeId](NamedTuple):
     """The keys or hash slots from `start` up to but excluding `end`, which go from `source` to `target`.
 
     A range of keys has None for an open end.
@@ -64,7 +63,7 @@ class RangeMove(NamedTuple, Generic[Node]):
 
 
 @dataclass(frozen=True)
-class Rebalance(Generic[Partitioner]):
+class Rebalance[Partitioner]:
     """A change of nodes. `before` and `after` are copies of the partitioner as it was then."""
 
     before: Partitioner
@@ -92,9 +91,9 @@ def _name(node: object) -> str:
     return name if isinstance(name, str) else str(name)
 
 
-def _warn_if_misread(nodes: object) -> None:
-    warn_of_single_address("nodes", nodes)
-    warn_of_weights("nodes", nodes, "for weights, use ConsistentHashPartitioner(nodes, weights=...)")
+def _reject_misread(nodes: object) -> None:
+    reject_single_address("nodes", nodes)
+    reject_weights("nodes", nodes, "for weights, use ConsistentHashPartitioner(nodes, weights=...)")
 
 
 def _range_point(key: AnyKey, boundaries: Sequence[AnyKey]) -> bytes:
@@ -110,7 +109,7 @@ def _range_point(key: AnyKey, boundaries: Sequence[AnyKey]) -> bytes:
     return (integer("a key", int(key), -(1 << 128), 1 << 128) + (1 << 128)).to_bytes(17)
 
 
-def _distinct(nodes: Iterable[Node]) -> tuple[Node, ...]:
+def _distinct[Node: NodeId](nodes: Iterable[Node]) -> tuple[Node, ...]:
     names = tuple(collection("nodes", nodes))
     integer("the number of nodes", len(names), high=SLOTS)
     if len({_name(name) for name in names}) < len(names):
@@ -118,13 +117,13 @@ def _distinct(nodes: Iterable[Node]) -> tuple[Node, ...]:
     return names
 
 
-def _ordered(nodes: Iterable[Node]) -> tuple[Node, ...]:
+def _ordered[Node: NodeId](nodes: Iterable[Node]) -> tuple[Node, ...]:
     if isinstance(nodes, set | frozenset):
         raise TypeError("nodes must be a list, because the order of a set differs between processes")
     return _distinct(nodes)
 
 
-class _Partitioner(Subclassable, Generic[Node]):
+class _Partitioner[Node: NodeId](Subclassable):
     """A change replaces attributes and never alters their values, so a shallow copy is a snapshot."""
 
     _nodes: tuple[Node, ...]
@@ -132,7 +131,7 @@ class _Partitioner(Subclassable, Generic[Node]):
     def __init__(self, *layout: Any) -> None:
         self._lock = CopyableLock()
         self._place(*layout)
-        warn_of_weighted_pairs("nodes", self._nodes)
+        reject_weighted_pairs("nodes", self._nodes)
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -203,9 +202,9 @@ class RangePartitioner(_ShardMap[Node]):
     """
 
     def __init__(self, nodes: Iterable[Node], boundaries: Iterable[AnyKey]) -> None:
-        _warn_if_misread(nodes)
+        _reject_misread(nodes)
         if isinstance(boundaries, Mapping):
-            warn_caller("the values in boundaries are ignored: pass a list of keys")
+            raise TypeError("the values in boundaries would be ignored: pass a list of keys")
         super().__init__(nodes, boundaries)
 
     @property
@@ -260,7 +259,7 @@ class HashPartitioner(_ShardMap[Node]):
     """
 
     def __init__(self, nodes: Iterable[Node]) -> None:
-        _warn_if_misread(nodes)
+        _reject_misread(nodes)
         super().__init__(nodes)
 
     def add_node(self, node: Node) -> Rebalance[Self]:
@@ -289,7 +288,7 @@ class ConsistentHashPartitioner(_Partitioner[Node]):
     ) -> None:
         weighted = with_weights("nodes", nodes, weights)
         if not isinstance(nodes, Mapping) or weighted != list(nodes.items()):
-            _warn_if_misread(nodes)
+            _reject_misread(nodes)
         super().__init__([node for node, _ in weighted], {_name(node): weight for node, weight in weighted})
 
     def owner(self, key: AnyKey) -> Node:

@@ -26,7 +26,6 @@ from comity.observe.trace_context import (
     join_traceparent,
     split_traceparent,
 )
-from comity.parsing.python_arguments import warn_caller
 from comity.system.forks import after_fork
 
 __all__ = ["Span", "Trace"]
@@ -128,6 +127,7 @@ class Trace:
     ) -> Self:
         """Continue the trace in a request's headers, given as a mapping or as pairs, of strings or bytes.
 
+        A WSGI environ or an ASGI scope works too.
         Without exactly one valid `traceparent`, this starts a new trace. An invalid `tracestate` is dropped.
         """
         parents, states = _header_values(headers, "traceparent", "tracestate")
@@ -374,13 +374,20 @@ def _header_values(headers: Any, *names: str) -> list[list[str]]:
     values: dict[str, list[str]] = {name: [] for name in names}
     for pair in pairs:
         name, value = (each.decode("latin-1") if isinstance(each, bytes) else each for each in pair)
-        if isinstance(name, str) and isinstance(value, str) and name.lower() in values:
-            values[name.lower()].append(value.strip(OPTIONAL_WHITESPACE))
-        elif name == "HTTP_TRACEPARENT" or (name == "headers" and isinstance(value, list | Mapping)):
-            warn_caller(f"{name} is ignored: pass the request's headers, not its WSGI environ or ASGI scope")
-        elif str(name).lower() in values and value is not None:
-            warn_caller(f"{name} is ignored: its value must be a string, not {type(value).__name__}")
+        if name == "headers" and _holds_headers(value):  # An ASGI scope.
+            for found, nested in zip(values.values(), _header_values(value, *names), strict=True):
+                found.extend(nested)
+        elif (name := str(name).removeprefix("HTTP_").lower()) in values and value is not None:
+            for each in value if isinstance(value, list | tuple) else [value]:
+                text = each.decode("latin-1") if isinstance(each, bytes) else str(each)
+                values[name].append(text.strip(OPTIONAL_WHITESPACE))
     return list(values.values())
+
+
+def _holds_headers(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in value)
+    return isinstance(value, Mapping)
 
 
 def _name(what: str, value: str) -> str:

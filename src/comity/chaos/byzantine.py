@@ -8,7 +8,6 @@ from functools import cache
 
 from comity.chaos.cluster import ENTRY_POINT, Cluster
 from comity.client.verifier import Verifier, load_quorum
-from comity.formats.versions import SUPPORTED
 from comity.node import Host, Turn
 from comity.ops.charter import create_charter, double_votes, replica_statuses
 from comity.replica import SeededRng
@@ -28,7 +27,7 @@ class ByzantineRun:
 
     def __init__(self, cluster: Cluster) -> None:
         directory = cluster.directory / "charters"
-        path = create_charter(directory, BYZANTINE_KEYSPACE, cluster.members, format_=SUPPORTED.newest)
+        path = create_charter(directory, BYZANTINE_KEYSPACE, cluster.members)
         for node in cluster.nodes:
             node.command += ["--charters", str(directory)]
         *self.honest, self.attacker = cluster.nodes

@@ -309,6 +309,6 @@ class Nemesis(threading.Thread):
     def _record_crashes(self) -> None:
         self.crashes.extend(
             f"{node.name} exited unexpectedly with exit code {node.exit_code}\n{node.tail()}"
-            for node in self._cluster.nodes
+            for node in self._cluster.processes
             if node.crashed()
         )

@@ -285,6 +285,7 @@ def check_guarantees(histories: Mapping[str, History]) -> dict[str, Analysis]:
             DATA_TYPE_BY_HISTORY.get(name, "register"),
             models=_guaranteed_models(name),
             limits=limits,
+            convergence=False,
         )
         for name, history in histories.items()
     }

@@ -61,7 +61,7 @@ class Workload:
         self.counts: Counter[Outcome] = Counter()
         self._stream: BinaryIO | None = history_file.open("wb") if history_file else None
         self._writer = JsonLinesWriter(self._stream) if self._stream else None
-        self._recorder = Recorder(self._writer.write if self._writer else None)
+        self._recorder = Recorder(self._writer.write if self._writer else None, time.monotonic_ns)
         self._count_lock = threading.Lock()
         keys = Keys(prefix=prefix)
         self._clients = [
@@ -95,7 +95,7 @@ class Workload:
 
     def record_fault(self, fault: str, detail: str) -> None:
         """Record a fault event in the history."""
-        self._recorder.fault(fault, detail, time_ns=time.monotonic_ns())
+        self._recorder.fault(fault, detail)
 
     def start(self) -> None:
         """Start the client threads."""
@@ -160,14 +160,14 @@ class Workload:
             client.ping()
             processes = [self._recorder.process_of(("reader", place)) for place in range(len(keys))]
             for process, key in zip(processes, keys, strict=True):
-                self._recorder.invoke(process, "GET", key, time_ns=time.monotonic_ns())
+                self._recorder.invoke(process, "GET", key)
             try:
                 values = client.mget(keys)
             except redis.RedisError:
                 for process in processes:
-                    self._recorder.info(process, time_ns=time.monotonic_ns())
+                    self._recorder.info(process)
                 raise
             assert isinstance(values, list)
             for process, key, value in zip(processes, keys, values, strict=True):
                 self.final_values[key] = to_history_value(value)
-                self._recorder.ok(process, to_history_value(value), time_ns=time.monotonic_ns())
+                self._recorder.ok(process, to_history_value(value))

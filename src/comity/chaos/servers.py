@@ -36,6 +36,11 @@ class Servers(abc.ABC):
         """The number of nodes in a majority."""
         return len(self.nodes) // 2 + 1
 
+    @property
+    def processes(self) -> Sequence[Server]:
+        """The nodes, and any other servers that faults can hit."""
+        return self.nodes
+
     @abc.abstractmethod
     def leader(self) -> Server | None:
         """Return the leader or primary, or None if it is unknown."""
@@ -53,6 +58,6 @@ class Servers(abc.ABC):
     def restore(self) -> None:
         """Undo all faults: heal the network, resume paused nodes and restart stopped ones."""
         self.network.heal()
-        for node in self.nodes:
+        for node in self.processes:
             node.resume()
             node.start()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import random
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -220,20 +219,19 @@ class Client(threading.Thread):
 
     def _invoke(self, process: int, step: Step) -> None:
         """Record the invocation of an operation in the history, without sending it."""
-        self._recorder.invoke(process, step.f, step.key, step.value, time_ns=time.monotonic_ns())
+        self._recorder.invoke(process, step.f, step.key, step.value)
 
     def _complete(self, process: int, answer: Any, *, is_unknown: bool = False) -> None:
         """Record an operation's outcome from its reply or exception, and disconnect if that is necessary."""
-        now_ns = time.monotonic_ns()
         if not isinstance(answer, Exception):
-            self._recorder.ok(process, to_history_value(answer), time_ns=now_ns)
+            self._recorder.ok(process, to_history_value(answer))
             self._on_outcome(Outcome.OK)
             return
         outcome = Outcome.INFO if is_unknown else outcome_of(answer)
         if outcome is Outcome.FAIL:
-            self._recorder.fail(process, time_ns=now_ns)
+            self._recorder.fail(process)
         else:
-            self._recorder.info(process, time_ns=now_ns)
+            self._recorder.info(process)
         self._on_outcome(outcome)
         if code := reply_code(answer):
             self.errors[

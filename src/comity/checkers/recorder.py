@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Hashable
 from typing import Any
 
+from msgspec.structs import replace
+
 from comity.checkers.history import NEMESIS, Event, EventType, History, HistoryBuilder, Process, freeze
 
 
@@ -13,14 +15,18 @@ class Recorder:
     """Collects the events of concurrent clients in call order. Thread-safe.
 
     Call `invoke` before sending a request, and `ok`, `fail` or `info` once its outcome is known. Timestamps
-    are nanoseconds on the caller's clock. `sink`, such as `JsonLinesWriter.write`, receives each event
-    immediately and in order, so that the history survives a crash.
+    are nanoseconds on the caller's clock; `clock_ns` supplies missing ones, in the order of the events.
+    `sink`, such as `JsonLinesWriter.write`, receives each event immediately and in order, so that the history
+    survives a crash.
 
     A process must not be reused after `info`, because its operation may still take effect. `process_of`
     handles this by giving the client a new process ID.
     """
 
-    def __init__(self, sink: Callable[[Event], None] | None = None) -> None:
+    def __init__(
+        self, sink: Callable[[Event], None] | None = None, clock_ns: Callable[[], int] | None = None
+    ) -> None:
+        self._clock_ns = clock_ns
         self._builder = HistoryBuilder()
         self._sink = sink
         self._lock = threading.Lock()
@@ -85,6 +91,8 @@ class Recorder:
                 self._process_by_client.pop(self._client_of.pop(process), None)
 
     def _add(self, event: Event) -> None:
+        if event.time is None and self._clock_ns is not None:
+            event = replace(event, time=self._clock_ns())
         self._builder.add(event)
         if self._sink is not None:
             self._sink(event)

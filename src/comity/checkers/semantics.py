@@ -21,3 +21,5 @@ class Semantics(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a failed compare-and-set observed a different value ("compare-failed") or is ignored
     ("did-not-happen").
     """
+    alternative: Semantics | None = None
+    """The other way to read a file that does not say what nil means. A verdict must hold under both."""

@@ -18,14 +18,18 @@ JSON_WITNESS_LIMIT = 200
 class Status(enum.StrEnum):
     """The outcome of a check.
 
-    UNKNOWN means that a limit was reached first. UNTESTED applies only to a whole analysis, and means that no
-    operation received a response.
+    UNKNOWN means that a limit was reached first. UNTESTED means that the history lacks the reads that could
+    have shown a violation.
     """
 
     VALID = "valid"
     VIOLATION = "violation"
     UNKNOWN = "unknown"
     UNTESTED = "untested"
+
+
+EXIT_STATUS = {Status.VALID: 0, Status.VIOLATION: 1, Status.UNKNOWN: 3, Status.UNTESTED: 4}
+"""The exit code of each status. Code 2 is reserved for unusable input."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
@@ -156,10 +160,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def exit_status(self) -> int:
-        """Return the CLI exit code: 0 valid, 1 violation, 3 unknown. Code 2 is reserved for
-        unusable input.
-        """
-        return {Status.VALID: 0, Status.VIOLATION: 1, Status.UNKNOWN: 3}[self.status]
+        """Return the CLI exit code; see `EXIT_STATUS`."""
+        return EXIT_STATUS[self.status]
 
     @property
     def explanation(self) -> str:

@@ -11,6 +11,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, exit_on_invalid_value, fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Url, complete_from
+from comity.formats.escaping import one_line
 from comity.observe.cluster_view import ClusterView, alerts_in, decode_cluster
 from comity.observe.messages import shown_subject
 from comity.observe.tolerant import Reply
@@ -70,7 +71,7 @@ def alerts(
         _update_silences(url, silence, duration, hear)
     reply: Reply = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
     status = decode_cluster(reply)
-    lost = status.quorum_lost or ""  # Without a quorum, most alerts cannot fire or resolve.
+    lost = status.quorum_lost  # Without a quorum, most alerts cannot fire or resolve.
     is_cut_off = bool(lost)
     if other := _view_of_ready_node(url, status):
         first, reply, status, lost = status.node, other, decode_cluster(other), ""
@@ -79,10 +80,11 @@ def alerts(
         typer.echo(json.dumps(alerts_in(reply)))
     else:
         for each in status.alerts:
-            remedy = remedy_for(each.rule, each.subject, status.remedies, bool(status.in_container))
-            subject = shown_subject(each.subject)
+            remedy = remedy_for(each.rule, each.subject, status.remedies, status.in_container)
+            text = one_line(f"{each.rule}, {shown_subject(each.subject)}: {each.text}")
             typer.secho(
-                f"{_format_time(each.since_ms // 1000)}  {each.rule}, {subject}: {each.text}", fg="red"
+                f"{_format_time(each.since_ms // 1000)}  {text}",
+                fg="red",
             )
             if remedy:
                 typer.echo(f"    {remedy}")

@@ -16,6 +16,7 @@ from comity.backup.replay import ProgressCallback
 from comity.cli.errors import exit_on_error, fail
 from comity.ops.backup_control import explain_missing_backup
 from comity.ops.node_status import NoNodeReachableError
+from comity.ops.restore.users import WantedUsers
 from comity.server.encryption import KEY_SOURCE_SYNTAX
 from comity.server.errors import StartError
 from comity.store.errors import StoreError
@@ -34,12 +35,23 @@ EncryptionKeyOption = Annotated[
         help=f"Source of the backup's encryption key: {KEY_SOURCE_SYNTAX}.",
     ),
 ]
+SkipExternalOption = Annotated[
+    bool,
+    typer.Option("--skip-external", help="Leave out the keyspaces that are stored in external backends."),
+]
+UsersOption = Annotated[
+    WantedUsers | None,
+    typer.Option(
+        help="Take the users and passwords from the backup's latest recovery point, or from the restored "
+        "one. Required if access was taken away in between."
+    ),
+]
 RecoveryTimeOption = Annotated[
     str,
     typer.Option(
         metavar="TIME",
         help="A time such as '2026-12-17 10:31:05' (UTC by default), epoch seconds or '10m ago'. "
-        "Default: the latest complete recovery point.",
+        "Default: the latest recovery point.",
     ),
 ]
 

@@ -27,8 +27,9 @@ def bench(
 ) -> None:
     """Generate load on a Redis port and report throughput and latency.
 
-    Works with any server that speaks the Redis protocol. Uses one of the nodes in --url. Writes keys
-    named bench:N and does not delete them.
+    Works with any server that speaks the Redis protocol. Uses one of the nodes in --url. Uses only keys
+    named bench:RUN:N, where RUN is random, and deletes them at the end. So `get` finds values only after
+    `set` in the same run.
 
     Exits with code 1 if any request returned an error, and 2 if the server is unreachable.
 
@@ -36,6 +37,8 @@ def bench(
     Example:
       comity bench --tests set,get --clients 64 --pipeline 16
     """
+    import uvloop
+
     chosen = [name.strip().lower() for name in tests.split(",") if name.strip()]
     for name in chosen:
         if name not in TESTS:
@@ -49,23 +52,17 @@ def bench(
         fail("bench", str(error), 2)
     load = LoadGenerator(host.strip("[]"), int(port), clients, pipeline, size, keys)
     try:
-        measured = [_run(load.run(name, requests)) for name in chosen]
-    except (OSError, TimeoutError) as error:
-        typer.echo(f"comity bench: {host}:{port}: {str(error) or 'no answer'}", err=True)
-        raise typer.Exit(2) from None
+        measured = [uvloop.run(load.run(name, requests)) for name in chosen]
+    except OSError as error:
+        fail("bench", f"{host}:{port}: {str(error) or 'no answer'}", 2)
+    finally:
+        if not uvloop.run(load.delete_keys()):
+            typer.echo(f"comity bench: could not delete the keys {load.prefix}*; some may be left", err=True)
     if as_json:
         typer.echo(json.dumps([_to_json(one) for one in measured], indent=2))
     else:
         _print_results(measured)
     raise typer.Exit(1 if any(one.errors for one in measured) else 0)
-
-
-def _run(coroutine: Any) -> BenchResult:
-    import uvloop
-
-    result = uvloop.run(coroutine)
-    assert isinstance(result, BenchResult)
-    return result
 
 
 def _to_json(one: BenchResult) -> dict[str, Any]:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.cli.errors import fail
+from comity.cli.errors import exit_on_error, fail
 from comity.cli.init import hosts_of
-from comity.cli.options import AsJson
+from comity.cli.options import DEFAULT_SECRETS_DIR, AsJson, Url
 from comity.cli.value_options import duration_option
 from comity.observe.tables import format_table
 
@@ -24,7 +24,6 @@ Directory = Annotated[
     Path,
     typer.Option("--secrets", help="The CA directory created by `comity init`.", envvar="COMITY_AUTHORITY"),
 ]
-DEFAULT_SECRETS_DIR = Path("comity-secrets")
 Days = Annotated[int, duration_option("Validity period in days.", "d", least=1, most=3650, whole=True)]
 
 
@@ -130,6 +129,7 @@ def renew(
     """
     pki = _open_pki(secrets)
     pki.portable_names |= portable_names
+    pki.create_revocation_list()
     renewed = pki.renew(sys.maxsize if portable_names else within)
     for each in renewed:
         typer.echo(f"renewed: {each.kind} {each.name}")
@@ -167,20 +167,48 @@ def revoke(
         typer.Argument(help="A serial number from `comity certs list`, or a subject such as 'node 3'."),
     ],
     secrets: Directory = DEFAULT_SECRETS_DIR,
+    url: Url = "",
+    offline: Annotated[
+        bool,
+        typer.Option(
+            "--offline", help="Only write revoked.crl. A node accepts the certificate until it has that."
+        ),
+    ] = False,
 ) -> None:
     """Revoke one certificate, or all certificates of a node or user.
 
-    The revocation takes effect on a node when you copy the new revoked.crl to its secrets directory.
+    In a cluster of `comity deploy`, this delivers the new revoked.crl. Otherwise, copy it to each node's
+    secrets directory, and repeat the command. Exits with 1 until every node rejects the certificates.
 
     \b
     Example:
       comity certs revoke 'node 3'
       comity certs revoke 'user shop'
     """
-    try:
-        revoked = _open_pki(secrets).revoke(number)
-    except KeyError:
-        fail("certs", f"no unrevoked certificate matches {number!r}; see comity certs list", 2)
-    for each in revoked:
-        typer.echo(f"revoked: {each.kind} {each.name}, {each.serial}")
-    typer.echo(f"copy {secrets}/revoked.crl to the secrets directory of each node, or run its install.sh")
+    from comity.ops.revocation_check import require_rejected
+
+    pki = _open_pki(secrets)
+    if not (matching := [each for each in pki.issued if each.matches(number)]):
+        fail("certs", f"no certificate matches {number!r}; see comity certs list", 2)
+    if not all(each.revoked for each in matching):
+        pki.revoke(number)
+    for each in matching:
+        typer.echo(f"listed in {secrets}/revoked.crl: {each.kind} {each.name}, {each.serial}")
+    if offline:
+        return
+    with exit_on_error("certs"):
+        require_rejected(pki, [each.serial for each in matching], _deliver_list(secrets) or url)
+    typer.echo("revoked on every node")
+
+
+def _deliver_list(secrets: Path) -> str:
+    """Deliver the revocation list to a cluster of `comity deploy`, and return its URL, or "" for another."""
+    from comity.cli.deploy import run_task
+    from comity.ops.deploy.deployment import Deployment
+    from comity.ops.deploy.description import DESCRIPTION_FILE
+    from comity.ops.deploy.renew import plan_renew
+
+    if not (secrets / DESCRIPTION_FILE).exists():
+        return ""
+    run_task("renew", lambda deployment: plan_renew(deployment, 0), secrets=secrets)
+    return Deployment(secrets, typer.echo, None, "", "").cluster.url

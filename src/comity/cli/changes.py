@@ -23,7 +23,6 @@ from comity.cli.options import Url
 from comity.client import Client
 from comity.ops.login import current
 from comity.ops.redis_connection import database_in, explain_error, resolve_url
-from comity.ops.server_identity import identity_check
 from comity.parsing.files import MAX_SETTINGS_BYTES, read_text
 from comity.system.files import replace_file, sync_if_possible
 
@@ -67,7 +66,7 @@ def changes(
     cursor = None if cursor_file is None else _load_cursor(cursor_file)
     execute_or_exit("changes", url, "PING")  # The iterator would retry a wrong address for ever.
     nodes, login = resolve_url(url), current()
-    options = login.connection_options | login.for_redis | identity_check(login)
+    options = login.connection_options | login.for_redis
     with Client(nodes=nodes, db=database_in(url), **options) as client:
         try:
             pages = client.changes(keyspace, cursor, start=start.value, prefix=os.fsencode(prefix))

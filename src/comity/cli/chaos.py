@@ -37,6 +37,13 @@ from comity.cli.value_options import duration_option
 from comity.ops import login
 from comity.ops.processes import ProcessFailed
 
+TargetName = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME", help="Test etcd or postgresql instead, or etcd's API of comity: comity-etcd."
+    ),
+]
+
 
 def chaos(
     minutes: Annotated[
@@ -96,9 +103,7 @@ def chaos(
             "--secure", help="Enable TLS on all ports and user authentication, as comity init does."
         ),
     ] = False,
-    target: Annotated[
-        str, typer.Option(metavar="NAME", help="Test another system instead, such as etcd or postgresql.")
-    ] = "",
+    target: TargetName = "",
     setting: Annotated[
         list[str] | None,
         typer.Option(
@@ -167,7 +172,8 @@ def chaos(
             [] if earlier and faults == "none" else _selected_fault_types(faults, cut_links, nodes, known)
         )
         given = (families, seed, clients, rate, history, console)
-        network = Namespaces(range(1, nodes + 1)) if cut_links else Loopback(range(1, nodes + 1))
+        endpoints = range(1, nodes * (kind.endpoints_per_node if kind else 1) + 1)
+        network = Namespaces(endpoints) if cut_links else Loopback(endpoints)
         if kind is not None:
             with kind(nodes, network, **dict(each.partition("=")[::2] for each in setting or ())) as other:
                 other.keep = keep

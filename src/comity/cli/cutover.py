@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from comity.cli.errors import exit_on_error, fail
-from comity.cli.import_report import rejection_fields, rejection_line
+from comity.cli.import_report import left_behind_lines, rejection_fields, rejection_line
 from comity.cli.options import AsJson
 from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
@@ -31,7 +31,8 @@ PROBLEM_TIMEOUT_S = 60.0
 FORCED_WARNING = (
     "warning: the data may not be that of any one instant. A transaction or database that the import "
     "was changing may be incomplete, and may lack older data too. The primary's maxmemory and client limits "
-    "were not copied. For consistent data, restore the primary's backup."
+    "were not copied. For consistent data, restore the primary's backup. The old primary was not blocked, so "
+    "keep clients away from it."
 )
 
 Destination = Annotated[
@@ -101,12 +102,20 @@ def promote(
             "incomplete.",
         ),
     ] = False,
+    allow_loss: Annotated[
+        bool,
+        typer.Option(
+            "--allow-loss",
+            help="Promote despite rejected keys, or a running primary that cannot be blocked and drained.",
+        ),
+    ] = False,
     pid: ProcessId = 0,
     as_json: AsJson = False,
 ) -> None:
     """Promote a standby whose primary is lost, and print how recent its data is.
 
-    Run it where `import --follow --standby` runs. If the primary is alive, use `comity cutover`.
+    Run it where `import --follow --standby` runs. If the primary answers, this blocks its writes and
+    fetches the last ones, as `comity cutover` does.
 
     \b
     Example:
@@ -114,20 +123,22 @@ def promote(
     """
     with exit_on_error("promote"):
         if force:
-            _force_promotion(url, as_json)
+            _force_promotion(url, allow_loss, as_json)
         else:
-            _finish("promote", _followers(url, pid), {"is_promotion": True}, as_json)
+            _finish("promote", _followers(url, pid), {"is_promotion": True, "is_forced": allow_loss}, as_json)
 
 
-def _force_promotion(url: str, as_json: bool) -> None:
+def _force_promotion(url: str, allow_loss: bool, as_json: bool) -> None:
     import redis
 
-    from comity.ops.follow import standby
+    from comity.ops.follow import forced_promotion, standby
     from comity.ops.transfer.destination import open_target
     from comity.ops.transfer.stored_rejections import MAX_LISTED
 
     try:
         with closing(open_target(url)) as target:
+            if not allow_loss:
+                forced_promotion.require_lost_primary(partial(target.call, 0))
             as_of_ms = standby.promote(partial(target.call, 0))
             try:  # Only now can the follower add no more keys.
                 target.limits.read_keyspaces()
@@ -210,13 +221,14 @@ def _print_status(path: Path, marker: Marker, as_json: bool) -> None:
 def _lift(url: str, master: str, as_json: bool) -> None:
     import redis
 
-    from comity.ops.follow import choice
+    from comity.ops.follow import choice, redis_block
     from comity.ops.transfer.servers import SourceServers, reachable_options
     from comity.security.redaction import redact_url
 
     try:
         with closing(SourceServers(reachable_options(url), master)) as servers:
             was_blocked = choice.lift(servers)
+            unsaved = redis_block.save(servers) if was_blocked and not servers.is_comity else {}
     except (redis.RedisError, OSError, ValueError) as error:
         raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
     text = (
@@ -225,6 +237,10 @@ def _lift(url: str, master: str, as_json: bool) -> None:
         else f"{redact_url(url)} has no write block"
     )
     typer.echo(json.dumps({"lifted": was_blocked}) if as_json else text)
+    for node, reason in unsaved.items():
+        if reason != redis_block.NO_FILE:
+            advice = "if the cutover saved its block there, remove min-replicas-to-write from it"
+            typer.echo(f"cannot rewrite the configuration file of {node} ({reason}); {advice}", err=True)
 
 
 def _finish(command: str, followers: dict[Path, Marker], request: dict[str, Any], as_json: bool) -> None:
@@ -235,8 +251,9 @@ def _finish(command: str, followers: dict[Path, Marker], request: dict[str, Any]
     with closing(_connect(path, request)) as client:
         last = _wait(client, gives_up=command == "cutover", blocks=blocks)
     if "result" not in last:
-        fail(command, _explain_failure(last, marker, blocks), 1)
-    result = last["result"]
+        may_block = bool(marker.lift_command)
+        fail(command, _explain_failure(last, marker, blocks or (command == "promote" and may_block)), 1)
+    result = last["result"] | ({"primary_blocked": last["is_blocked"]} if command == "promote" else {})
     if as_json:
         typer.echo(json.dumps(result))
     else:
@@ -317,9 +334,16 @@ def _print_result(result: dict[str, Any], marker: Marker, command: str, blocks: 
     if command == "promote":
         verb = "has every write that was acknowledged" if result["complete"] else "may lack writes from"
         typer.echo(f"promoted {destination}, with {keys}; it {verb} before {_utc(result['as_of_ms'])}")
+        typer.echo(
+            "The old primary rejects writes."
+            if result["primary_blocked"]
+            else "The old primary could not be blocked, so keep clients away from it."
+        )
         return
     outcome = "everything arrived" if result["complete"] else "the import is incomplete"
     typer.echo(f"{outcome}: {destination} has {keys}; the cutover took {result['pause_s']:.2f} s")
+    for line in left_behind_lines(result.get("left_behind", ())):
+        typer.echo(line)
     if result["complete"]:
         typer.echo(f"Point the writers at {destination} now.")
     # A new standby takes over a blocked cluster, which thus never accepts a stray write.

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.cli.certs import DEFAULT_SECRETS_DIR
 from comity.cli.errors import exit_on_error
+from comity.cli.options import DEFAULT_SECRETS_DIR
 from comity.cli.value_options import duration_option
 from comity.ops.errors import CommandError
-from comity.ops.hosts.layout import MAX_NODES_PER_HOST
+from comity.ops.hosts.layout import ETCD_PORT, MAX_NODES_PER_HOST
 
 if TYPE_CHECKING:
     from comity.ops.deploy.deployment import Deployment
@@ -140,20 +140,37 @@ def install(
             "Redis Cluster clients, or applications that use different databases. Default: 1.",
         ),
     ] = None,
+    etcd: Annotated[
+        bool | None,
+        typer.Option("--etcd/--no-etcd", help="Serve etcd's API on each server's host. Default: as before."),
+    ] = None,
+    etcd_port: Annotated[
+        int | None,
+        typer.Option(
+            min=1024, max=65535, metavar="PORT", help=f"Like --etcd, on this port. Default: {ETCD_PORT}."
+        ),
+    ] = None,
 ) -> Planner:
-    """Install a cluster with TLS, users and encryption at rest, and save a profile for it.
+    """Install a cluster with TLS, users and encrypted data files, and save a profile for it.
 
-    For an existing cluster, omit the hosts to save its profile, or to add or change its backup.
+    A host with a TPM seals its keys with it. The summary says what the encryption protects.
+
+    For an existing cluster, omit the hosts to save its profile, or to change its backup or its etcd fronts.
 
     \b
     Example:
       comity deploy install root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 --package WHEEL
       comity deploy install --backup s3://backups/comity --backup-env bucket.env
+      comity deploy install --etcd
     """
+    from comity.ops.deploy import fronts
     from comity.ops.deploy.deployment import NewHost
     from comity.ops.deploy.install import plan_install
 
     def make_plan(deployment: Deployment) -> Plan:
+        if etcd is False and etcd_port:
+            raise CommandError("--no-etcd and --etcd-port cannot be combined; pass only one", 2)
+        usual_port = (fronts.port_of(deployment) or ETCD_PORT) if etcd else None
         return plan_install(
             deployment,
             [NewHost.parse(each, deployment.ssh_user) for each in hosts or ()],
@@ -162,6 +179,7 @@ def install(
             backup_options=backup_env,
             package=package,
             per_host=nodes_per_host,
+            etcd_port=0 if etcd is False else etcd_port or usual_port,
         )
 
     return make_plan

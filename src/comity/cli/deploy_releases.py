@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.cli.backup_options import RecoveryTimeOption
+from comity.cli.backup_options import RecoveryTimeOption, SkipExternalOption, UsersOption
 from comity.cli.deploy import Planner, app, task
 from comity.cli.errors import fail
 
@@ -17,6 +17,11 @@ if TYPE_CHECKING:
 
 __all__ = ["app"]
 
+RestoredHosts = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[USER@]HOST...", help="All hosts of the new cluster. Default: the present ones."),
+]
+
 
 @task
 def upgrade(
@@ -24,10 +29,14 @@ def upgrade(
         Path | None, typer.Argument(help="A wheel of comity, or a folder that also has its dependencies.")
     ] = None,
     finalize: Annotated[
-        bool, typer.Option("--finalize", help="Enable the new features. This cannot be rolled back.")
+        bool, typer.Option("--finalize", help="Finalize at once. This cannot be rolled back.")
     ] = False,
 ) -> Planner:
     """Upgrade the nodes one at a time, and then the backup.
+
+    The upgrade finalizes itself after a day of running time, unless you run `comity upgrade hold`.
+
+    A cluster that is older than the previous release must stop. The task asks first, and copies the data.
 
     \b
     Example:
@@ -97,12 +106,7 @@ def undo(
 
 @task
 def restore(
-    hosts: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[USER@]HOST...", help="All hosts of the new cluster. Default: the present ones."
-        ),
-    ] = None,
+    hosts: RestoredHosts = None,
     at: RecoveryTimeOption = "",
     source: Annotated[
         str, typer.Option("--from", metavar="URL", help="The backup to read. Default: the latest.")
@@ -123,11 +127,13 @@ def restore(
     ] = None,
     partial: Annotated[
         bool,
-        typer.Option("--partial", help="With --at, accept a recovery point in which some keyspaces lag."),
+        typer.Option("--partial", help="Accept a recovery point in which some keyspaces lag."),
     ] = False,
     engines: Annotated[
         bool, typer.Option("--engines", help="Take over the keyspaces that are stored in external backends.")
     ] = False,
+    skip_external: SkipExternalOption = False,
+    users: UsersOption = None,
     again: Annotated[
         bool, typer.Option("--again", help="Begin a new restore instead of continuing the last one.")
     ] = False,
@@ -159,6 +165,8 @@ def restore(
             partial=partial,
             engines=engines,
             practice=practice,
+            skip_external=skip_external,
+            users=users.value if users else "",
         )
         return plan_restore(
             deployment, named, request, package=package, backup_options=backup_env, again=again

@@ -25,7 +25,7 @@ from comity.ops.redis_connection import LOGIN_REQUIRED, explain_error, resolve_u
 from comity.server.config import ServerConfig, load
 from comity.server.disk.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
-from comity.server.expectations import EXPECT_DATA_FILE, check_data, is_expected
+from comity.server.expectations import check_data, expects_data
 from comity.server.replacement import read_replacement
 from comity.system.containers import is_in_container
 
@@ -134,11 +134,7 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
 def _check_expected_node(settings: ServerConfig) -> Iterator[Finding]:
     """Check that a node that is known to belong to a cluster has its data, and runs. Raises `StartError`."""
     check_data(settings)
-    if (
-        is_expected(settings, EXPECT_DATA_FILE)
-        and settings.engine != "memory"
-        and not lock_holder(settings.data)
-    ):
+    if expects_data(settings) and not lock_holder(settings.data):
         text = f"no running node was found in {settings.data}"
         yield Finding(WARNING, "nodes", text, "read the end of the node's log, and start it")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -36,18 +37,49 @@ def change(
 
     if not is_encrypted(str(data)):
         fail("encryption-keys", f"{data} is not encrypted; see --encryption-key of comity serve", 2)
+    file = Path(to.removeprefix("file:"))
+    if to.startswith("file:") and os.path.exists(file) and not let_owner_read(file, data):
+        problem = f"the owner of {data} cannot read {to}, so the node could not start with it"
+        fail("encryption-keys", f"{problem}; no key was changed. Put it into the node's secrets directory", 2)
     try:
         number = DataKeys(str(data), encryption_key, created=False).rotate(to)
     except StartError as error:
         fail("encryption-keys", str(error), 2)
     except OSError as error:
         fail("encryption-keys", f"cannot replace the key file in {data}: {error.strerror}", 1)
-    if to.startswith("file:") and not let_owner_read(Path(to.removeprefix("file:")), data):
-        typer.echo(
-            f"warning: the owner of {data} cannot read {to}; before the node restarts, put the key into its "
-            "secrets directory, with that owner",
-            err=True,
-        )
     typer.echo(
         f"rotated to data key {number}" + (f"; restart the node with --encryption-key {to}" if to else "")
     )
+
+
+@app.command("cluster-key")
+def cluster_key(
+    data: Annotated[Path, typer.Option(help="The node's data directory.")],
+    encryption_key: Annotated[
+        str, typer.Option(help="Its master key: file:PATH, env:NAME or command:COMMAND.")
+    ],
+) -> None:
+    """Print the cluster key that is stored in an encrypted data directory.
+
+    \b
+    Example:
+      comity encryption-keys cluster-key --data /var/lib/comity --encryption-key file:master.key
+    """
+    from comity.server.encryption import DataKeys, is_encrypted
+    from comity.server.errors import StartError
+    from comity.server.peers.cluster_key import ClusterKeyFile
+
+    if not is_encrypted(str(data)):
+        fail("encryption-keys", f"{data} is not encrypted; read its file cluster.key instead", 2)
+    secret = ClusterKeyFile()
+    try:
+        secret.use_directory(str(data), DataKeys(str(data), encryption_key, created=False).cipher())
+    except StartError as error:
+        fail("encryption-keys", str(error), 2)
+    if not secret.text:
+        fail(
+            "encryption-keys",
+            f"{data} has no cluster key; look in the node's secrets, or ask another member",
+            1,
+        )
+    typer.echo(secret.text)

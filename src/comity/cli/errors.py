@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import typer
 
+from comity.formats.escaping import one_line
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import execute
 from comity.parsing.scalars import InvalidValueError
@@ -26,7 +27,8 @@ def fail(command: str, message: str, code: int) -> NoReturn:
     """Print the message to standard error and exit with `code`, by convention 1 for a failed operation and 2
     for invalid input.
     """
-    typer.echo(f"comity {command}: {message}", err=True)
+    lines = f"comity {command}: {message}".split("\n")
+    typer.echo("\n".join(map(one_line, lines)), err=True)
     raise typer.Exit(code)
 
 

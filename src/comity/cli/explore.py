@@ -181,7 +181,7 @@ def explore(
     come from the model.
 
     Exit codes: 0 no violation; 1 violation, deadlock or unreachable condition; 2 usage error; 3 a limit
-    stopped the search; 4 no step was possible, or no execution completed an operation or decided a value.
+    stopped the search; 4 a handler never ran, or no execution completed a read or decided a value.
 
     \b
     Example:
@@ -209,7 +209,7 @@ def explore(
     limits = {"depth": depth, "states": states, "seconds": seconds, "memory": memory}
     rows, codes, picture = [], [], ""
     for subject in subjects:
-        bounds = subject.model.bounds._replace(**given)
+        bounds = subject.model.bounds._replace(**given).for_model(subject.model)
         title = subject.name + (subject.mutant and f" with the bug {subject.mutant}")
         if not as_json:
             typer.echo(f"{title}: {' '.join(f'--{name} {size}' for name, size in bounds._asdict().items())}")
@@ -343,11 +343,6 @@ def _format_result(result: Result, seconds: float, limits: Mapping[str, float | 
     at = (
         f" at {limits[result.cut_by]:,.12g} {UNIT_BY_LIMIT[result.cut_by]}" if result.cut_by in limits else ""
     )
-    untested = (
-        "no execution completes an operation or decides a value"
-        if result.steps
-        else "no step is possible within these bounds"
-    )
     depth, length = pluralize(result.depth, "step"), pluralize(len(result.counterexample), "step")
     verdicts = {
         search.HELD: f"HELD in every execution within these bounds: no new state after {depth}.",
@@ -356,7 +351,7 @@ def _format_result(result: Result, seconds: float, limits: Mapping[str, float | 
         search.UNREACHABLE: f"UNREACHABLE within these bounds: {'; '.join(result.unreached)}",
         search.UNDECIDED: f"UNDECIDED: {limit} stopped the search{at}. "
         f"No execution of up to {depth} violates a property; a longer one may.",
-        search.NOTHING_TESTED: f"NOTHING TESTED: {untested}. Try more --operations or --timeouts.",
+        search.NOTHING_TESTED: f"NOTHING TESTED: {result.untested}.",
     }
     return [*lines, verdicts[result.verdict]]
 

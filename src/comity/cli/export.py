@@ -40,6 +40,12 @@ def export(
         bool,
         typer.Option("--skip-external", help="Leave out keyspaces in external backends instead of failing."),
     ] = False,
+    drop_siblings: Annotated[
+        bool, typer.Option("--drop-siblings", help="Export only the newest of a key's concurrent values.")
+    ] = False,
+    partial: Annotated[
+        bool, typer.Option("--partial", help="Go ahead although an unreachable replica may have more writes.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a snapshot of all databases, keyspaces and functions as an RDB file for Redis or Valkey.
@@ -55,8 +61,9 @@ def export(
     path = None if file == "-" else Path(file)
     if path is None and sys.stdout.isatty():
         fail("export", "an RDB file is binary; redirect standard output, or name a file", 2)
+    choices = {"--skip-external": skip_external, "--drop-siblings": drop_siblings, "--partial": partial}
     with exit_on_termination(), exit_on_error("export"):
-        result = export_to_file(url, path, flavor, scratch, skip_external=skip_external)
+        result = export_to_file(url, path, flavor, scratch, list(filter(choices.get, choices)))
     total = sum(result.keys_by_database.values())
     lines = [f"exported {pluralize(total, 'key')} as of {format_time(result.at_ms)} UTC"]
     for number, keys in result.keys_by_database.items():

@@ -75,8 +75,6 @@ def _reset_log_times(addresses: list[str], short_ttl_s: int) -> dict[str, int]:
         try:
             with connect(address) as client:
                 ahead = decode_cluster(client.execute_command("COMITY.CLUSTER")).logs_ahead_ms
-                if ahead is None:
-                    fail(COMMAND, f"{address} runs an older version: finish the upgrade first", 1)
                 if ahead:
                     client.execute_command("COMITY.RESETCLOCK", short_ttl_s)
         except (redis.RedisError, OSError) as error:

@@ -13,30 +13,33 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
+from typing import Any
 
 import redis
 import typer
 
 from comity.backup.errors import BackupError
-from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
+from comity.cli.import_report import has_all_arrived, left_behind_lines, problem_lines, report_fields
 from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
 from comity.observe.status import decode_status
 from comity.ops.errors import CommandError
-from comity.ops.follow import choice, markers
+from comity.ops.follow import choice, markers, redis_block
 from comity.ops.follow.choice import FollowOptions
 from comity.ops.follow.control import ControlServer
 from comity.ops.follow.cutover_record import CutoverRecord
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.markers import FollowerLock, Marker, Side
-from comity.ops.follow.requests import Status
+from comity.ops.follow.requests import Finished, Status
 from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
 from comity.ops.importer.identity import require_other_data
+from comity.ops.importer.left_behind import Setup
 from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.report import ImportReport
 from comity.ops.transfer.servers import SourceServers, options_by_address, parse_address
+from comity.ops.transfer.shortfalls import DROP_SIBLINGS, ShortfallError
 from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 from comity.server.errors import StartError
@@ -87,16 +90,23 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         if record:
             record.require_none()
         _check_destination(options, servers, target, lock.is_resuming)
+        setup = _setup_of(servers) if not options.standby else None
+        after_closing = stack.enter_context(ExitStack())
         follower = stack.enter_context(choice.open_follower(options, servers, target, _tell))
         server = stack.enter_context(ControlServer(markers.socket_of(lock.path), follower))
         lock.write_marker()
         resuming = "resuming; " if lock.is_resuming else ""
         _tell(f"{resuming}to finish, run `comity cutover` on this machine")
+        for line in left_behind_lines(setup.missing_from(partial(target.call, 0)) if setup else ()):
+            _tell(line)
         try:
             with _showing(follower.status, as_json):
                 ending, finished = follower.run(partial(_objection, target.report, options.database))
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             _tell("stopped before a cutover; repeat the command to resume")
+            raise
+        except ShortfallError:
+            lock.abandon()
             raise
         except SourceLostKeysError:
             lock.finish(has_source_lost_keys=True)
@@ -104,26 +114,48 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         lock.finish()
         if record and (error := record.write()):
             _tell(f"warning: cannot record the cutover ({error}); other machines could repeat the import")
-        report = target.report
-        is_complete = has_all_arrived(report, options.database)
-        result = report_fields(report, time.monotonic() - began_s, dry_run=False)
-        result |= {
-            "complete": is_complete,
-            "pause_s": round(finished.pause_s, 3),
-            "as_of_ms": finished.as_of_ms,
-        }
-        server.answer(
-            ending, {**result, "problems": list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))}
-        )
-        text = f"finished: the destination has {pluralize(report.keys, 'key')}"
-        typer.echo(json.dumps({"phase": "finished", **result}) if as_json else text)
-        for line in problem_lines(report):
-            typer.echo(line, err=True)
-        return is_complete
+        unsaved: dict[str, str] = {}
+        if ending.blocks_writes and servers and not servers.is_comity:
+            unsaved = redis_block.save(servers)
+            if follower.status().final_scan_s:  # Closing a scan restores the source's notifications.
+                after_closing.callback(redis_block.save, servers)
+        target.report.left_behind = setup.missing_from(partial(target.call, 0)) if setup else []
+        answer, seconds = partial(server.answer, ending), time.monotonic() - began_s
+        return _report_end(target.report, finished, unsaved, answer, options.database, seconds, as_json)
+
+
+def _setup_of(servers: SourceServers | None) -> Setup | None:
+    return Setup.of(servers.connection(servers.masters[0]).call) if servers else None
+
+
+def _report_end(
+    report: ImportReport,
+    finished: Finished,
+    unsaved: dict[str, str],
+    answer: Callable[[dict[str, Any]], object],
+    database: int | None,
+    seconds: float,
+    as_json: bool,
+) -> bool:
+    """Answer the cutover and print the result. `unsaved` has the nodes that would forget their block."""
+    is_complete = has_all_arrived(report, database)
+    result = report_fields(report, seconds, dry_run=False)
+    result |= {"complete": is_complete, "pause_s": round(finished.pause_s, 3), "as_of_ms": finished.as_of_ms}
+    warnings = [
+        f"warning: {node} will accept writes again if it restarts, because it cannot save its block "
+        f"({reason}); move every writer, or keep it from restarting"
+        for node, reason in unsaved.items()
+    ]
+    answer({**result, "problems": [*islice(problem_lines(report), MAX_FORWARDED_PROBLEMS), *warnings]})
+    text = f"finished: the destination has {pluralize(report.keys, 'key')}"
+    typer.echo(json.dumps({"phase": "finished", **result}) if as_json else text)
+    for line in chain(problem_lines(report), warnings):
+        typer.echo(line, err=True)
+    return is_complete
 
 
 def _objection(report: ImportReport, database: int | None) -> str:
-    """Return why a cutover would end with exit code 1, or ""."""
+    """Return why a cutover or promotion would end with exit code 1, or ""."""
     if has_all_arrived(report, database):
         return ""
     lines = list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))
@@ -131,7 +163,7 @@ def _objection(report: ImportReport, database: int | None) -> str:
         lines.append(f"and {report.rejected_count - len(lines):,} more; `comity import --dry-run` lists keys")
     advice = (
         "Fix these problems, and restart the import if they are still listed. "
-        "To cut over without this data, pass --force."
+        "To go ahead without this data, run `comity cutover --force` or `comity promote --allow-loss`."
     )
     return "\n".join(["the destination would lack some data", *lines, advice])
 
@@ -159,6 +191,8 @@ def _marker(options: FollowOptions, servers: SourceServers | None, target: Targe
     back += ["--follow", "--replace-all"]
     if options.standby:
         back.append("--standby")
+    back += [DROP_SIBLINGS] if DROP_SIBLINGS in options.accepted else []
+    back += ["--database", "0"] if pair and not pair[1] else []
     back += ["--match", options.match] if options.match != "*" else []
     back += ["--master", options.url_master] if options.url_master else []
     back += ["--url-master", options.master] if options.master else []
@@ -173,7 +207,7 @@ def _addresses_in(url: str) -> list[str]:
 
 def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:
     status = servers.connection(servers.masters[0]).call(b"COMITY.STATUS") if servers.is_comity else None
-    nodes = decode_status(status).member_addresses.values() if isinstance(status, bytes) else ()
+    nodes = decode_status(status).addresses.values() if isinstance(status, bytes) else ()
     members = [parse_address(node.redis, servers.seed[0]) for node in nodes if node.redis]
     addresses = sorted({*given, *markers.addresses_of([servers.seed, *servers.masters])})
     return Side(url, addresses, markers.addresses_of(members))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -16,8 +16,14 @@ def report_fields(report: ImportReport, seconds: float, dry_run: bool) -> dict[s
     """Return the JSON result."""
     listed = list(map(rejection_fields, islice(report.rejections(), MAX_JSON_REJECTIONS)))
     counts = {"refused": report.rejected_count, "different": len(report.different)}
-    result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
+    result: dict[str, Any] = {
+        "keys": report.keys,
+        "seconds": round(seconds, 1),
+        **counts,
+        "changing": report.changing,
+    }
     skipped = sorted(report.skipped_databases)
+    result["left_behind"] = report.left_behind
     return {**result, "dry_run": dry_run, "skipped_databases": skipped, "rejected": listed}
 
 
@@ -56,9 +62,15 @@ def problem_lines(report: ImportReport) -> Iterator[str]:
             "one with --database"
         )
     if report.changing:
-        yield f"{report.changing:,} keys changed during the last pass; stop the writers and import again"
+        advice = "stop the writers and import again with --overwrite"
+        yield f"{report.changing:,} keys changed during the last pass; {advice}"
     if features := " or ".join(report.unlisted_search_features):
         yield f"warning: imported search indexes lack {features}; the source cannot say whether it uses any"
+
+
+def left_behind_lines(descriptions: Iterable[str]) -> list[str]:
+    """Return a line for each user, setting or module that the operator may have to set up."""
+    return [f"not copied: {each}" for each in descriptions]
 
 
 def decode_key(key: bytes) -> str:

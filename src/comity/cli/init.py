@@ -121,7 +121,7 @@ def _add_backup(directory: Path, target: str) -> None:
         f"""wrote {folder}; store a copy of its backup.key in a safe place
 
 next steps (if a backup to another target is running, first run comity backup stop):
-  comity user add {backup.USER} {shlex.join(backup.RULES)} < {password}
+  comity user add --replace {backup.USER} {shlex.join(backup.RULES)} < {password}
   {install_command(folder, "BACKUP_HOST")}"""
     )
 
@@ -141,6 +141,8 @@ def hosts_of(words: list[str]) -> dict[int, list[str]]:
         for host in named:
             check_host(host)
         if int(number) in found:
-            typer.echo(f"warning: --at {word} names node {number} again, and replaces its hosts", err=True)
+            raise ValueError(
+                f"node {number} is named twice; give each node its own ID, and list its hosts as N=HOST,HOST"
+            )
         found[int(number)] = named
     return found

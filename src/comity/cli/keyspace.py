@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from comity.cli import member
 from comity.cli.errors import execute_or_exit, exit_on_error, fail
 from comity.cli.keyspace_backends import attach, stored, warn_of_namesakes
 from comity.cli.options import (
@@ -22,6 +23,7 @@ from comity.cli.options import (
 )
 from comity.cli.progress import pluralize
 from comity.formats.keyspace_names import is_database_keyspace
+from comity.formats.phrases import DROP_SIBLINGS, IN_METADATA_GROUP
 from comity.observe.status import decode_status
 from comity.observe.tables import format_table
 from comity.ops.errors import CommandError
@@ -64,6 +66,9 @@ Wait = Annotated[
         "on a terminal.",
         show_default=False,
     ),
+]
+DropSiblings = Annotated[
+    bool, typer.Option("--drop-siblings", help="Accept that keys keep fewer of their concurrent values.")
 ]
 
 
@@ -145,6 +150,7 @@ def alter(
     nodes: Nodes = "",
     option: ProtocolOption = None,
     wait: Wait = None,
+    drop_siblings: DropSiblings = False,
 ) -> None:
     """Change the replication, consistency, sharding or placement of a keyspace online.
 
@@ -157,9 +163,9 @@ def alter(
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
         fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
-    if replication or option:
-        _warn_of_siblings(name, url, replication, parse_options(option))
-    execute_or_exit("keyspace", url, "KEYSPACE", "ALTER", name, *words)
+    if (replication or option) and not drop_siblings:
+        _require_siblings_kept(name, url, replication, parse_options(option))
+    _send_change(url, "ALTER", name, *words, drop_siblings=drop_siblings)
     warn_of_namesakes(name, url, parse_options(option).get("url", ""))
     if replication.lower() == "engine" and not shards:
         _warn_of_backend_shards(name, url)
@@ -199,7 +205,14 @@ def lead(
     Example:
       comity keyspace lead orders 2
     """
-    execute_or_exit("keyspace", url, "KEYSPACE", "LEAD", name, str(node))
+    with exit_on_error("keyspace"):
+        try:
+            execute(url, "KEYSPACE", "LEAD", name, str(node))
+        except CommandError as error:
+            if name != "default" or IN_METADATA_GROUP not in str(error):
+                raise
+            member.transfer(node, url)
+            return
     typer.echo(f"transferring leadership of {name} to node {node}")
     _warn_of_unready_leaders(name, node, url)
 
@@ -236,6 +249,7 @@ def drop(
         ),
     ] = None,
     wait: Wait = None,
+    drop_siblings: DropSiblings = False,
 ) -> None:
     """Drop a keyspace, and either delete its keys or move them to 'default'.
 
@@ -245,9 +259,9 @@ def drop(
     """
     if delete is None:
         delete = _prompt_delete_keys(name, url)
-    if not delete:
-        _warn_of_siblings(name, url, "raft", {})
-    execute_or_exit("keyspace", url, "KEYSPACE", "DROP", name, "DELETE" if delete else "KEEP")
+    if not (delete or drop_siblings):
+        _require_siblings_kept(name, url, "raft", {})
+    _send_change(url, "DROP", name, "DELETE" if delete else "KEEP", drop_siblings=drop_siblings)
     if _finish_change(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
 
@@ -256,25 +270,28 @@ app.command()(stored)
 app.command()(attach)
 
 
-def _warn_of_siblings(name: str, url: str, replication: str, changes: dict[str, str]) -> None:
-    """Print a warning if a keyspace will keep fewer concurrent values under a new mode or new options."""
-    from comity.protocols.quorum.arithmetic import SIBLINGS
-    from comity.protocols.quorum.options import QuorumOptions
+def _require_siblings_kept(name: str, url: str, replication: str, changes: dict[str, str]) -> None:
+    """Exit if a keyspace would keep fewer concurrent values. The previous release does not check that."""
+    from comity.keyspaces.siblings import describe_loss, max_values
 
     try:
-        options = json.loads(execute(url, "KEYSPACE", "INFO", name)).get("options", {})
-        before = options.get("max_siblings", QuorumOptions().max_siblings)
-        after = int(changes.get("max_siblings", before))
-    except (CommandError, ValueError):
+        present = json.loads(execute(url, "KEYSPACE", "INFO", name))
+        mode, options = present.get("replication", ""), present.get("options", {})
+        after = max_values(replication.lower() or mode, options | changes)
+    except CommandError, ValueError:
         return  # The change itself reports what is wrong.
-    if replication.lower() not in ("", "quorum") or changes.get("conflicts", SIBLINGS) != SIBLINGS:
-        after = 1
-    if options.get("conflicts") == SIBLINGS and after < before:
-        typer.echo(
-            f"warning: this change keeps at most {pluralize(after, 'value')} of each key in {name}, and "
-            "drops older siblings; the nodes log the counts as 'siblings dropped'",
-            err=True,
-        )
+    if loss := describe_loss(name, max_values(mode, options), after):
+        fail("keyspace", f"{loss}: nothing was done; pass --drop-siblings to accept that", 1)
+
+
+def _send_change(url: str, *words: str, drop_siblings: bool) -> None:
+    with exit_on_error("keyspace"):
+        try:
+            execute(url, "KEYSPACE", *words)
+        except CommandError as error:
+            if not (drop_siblings and DROP_SIBLINGS in str(error)):
+                raise
+            execute(url, "KEYSPACE", *words, DROP_SIBLINGS)
 
 
 def _warn_of_backend_shards(name: str, url: str) -> None:
@@ -283,7 +300,7 @@ def _warn_of_backend_shards(name: str, url: str) -> None:
 
     try:
         shards = len(json.loads(execute(url, "KEYSPACE", "INFO", name)).get("shards", ()))
-    except (CommandError, ValueError):
+    except CommandError, ValueError:
         return  # A new database has one shard.
     if shards > 1:
         typer.echo(f"warning: {describe_backend_shards(name, shards)}", err=True)

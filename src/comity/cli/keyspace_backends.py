@@ -89,7 +89,7 @@ def warn_of_namesakes(name: str, url: str, backend: str) -> None:
 
     try:
         found = json.loads(execute(url, "KEYSPACE", "STORED", backend, name))
-    except (CommandError, ValueError):
+    except CommandError, ValueError:
         return  # The release or the driver cannot list rows.
     if found:
         typer.echo(f"warning: {describe_namesakes(name, backend, [each['id'] for each in found])}", err=True)

@@ -116,7 +116,7 @@ def _parse(url: str, ca: Path | None, cert: Path | None) -> tuple[Login, list[st
 def _responding_members(addresses: list[str]) -> list[str]:
     """Return the Redis addresses of the members that respond, or none if the user may not ask for them."""
     try:
-        return [each.redis for each in query_addresses(addresses) if each.status]
+        return [each.redis for each in query_addresses(addresses, any_release=True) if each.status]
     except NoNodeReachableError:
         return []
 

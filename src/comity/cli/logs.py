@@ -12,6 +12,7 @@ import typer
 
 from comity.cli.errors import exit_on_invalid_value, fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Keyspace, Url, complete_from
+from comity.formats.escaping import one_line
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
@@ -106,7 +107,7 @@ def _fetch_events(seen: Iterable[NodeStatus], known: dict[int, int]) -> Iterable
         try:
             with connect(each.redis) as client:
                 events = json.loads(client.execute_command("COMITY.EVENTS", str(known.get(each.node, 0))))
-        except (redis.RedisError, OSError):
+        except redis.RedisError, OSError:
             continue
         names = ("at", "node", "level", "name", "fields")
         found += [dict(zip(names, event, strict=True)) for event in events]
@@ -121,16 +122,11 @@ def _keyspaces_of_event(fields: dict[str, Any]) -> set[str]:
     return names | set(map(keyspace_of_group, names))
 
 
-def _escape(text: str) -> str:
-    """Escape control characters, so that the text cannot inject terminal sequences or line breaks."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
-
-
 def _format_event(event: dict[str, Any]) -> str:
     when = datetime.fromtimestamp(event["at"] / 1e9, UTC).isoformat(timespec="milliseconds")
     fields = " ".join(
-        f"{typer.style(name, dim=True)}={_escape(str(value))}"
+        f"{typer.style(name, dim=True)}={one_line(str(value))}"
         for name, value in shown_fields(event["fields"]).items()
     )
-    what = typer.style(_escape(event["message"]), fg=_COLOURS.get(event["level"]))
+    what = typer.style(one_line(event["message"]), fg=_COLOURS.get(event["level"]))
     return f"{when.replace('+00:00', 'Z')}  node {event['node']}  {what}  {fields}".rstrip()

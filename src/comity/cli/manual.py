@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from textwrap import fill, indent
 from typing import Annotated
 
 import typer
 
 from comity.cli.errors import exit_on_error
 from comity.ops.errors import CommandError
-from comity.ops.manual import matching_sections, pages, read, title
+from comity.ops.manual import pages, read, title
+from comity.ops.manual_search import best_sections
 
 
 def manual(
     page: Annotated[str, typer.Argument(help="A page, or PAGE#SECTION.", show_default=False)] = "",
     search: Annotated[
         str,
-        typer.Option(metavar="WORDS", help="List the sections that contain all words.", show_default=False),
+        typer.Option(
+            metavar="WORDS", help="Find the sections that best match words or a question.", show_default=False
+        ),
     ] = "",
 ) -> None:
     """Print a page of the manual as Markdown. Without a page, list all pages.
@@ -24,13 +28,16 @@ def manual(
     Example:
       comity manual operating/disaster-recovery | less
       comity manual operating/tls#renewal
-      comity manual --search "disk space"
+      comity manual --search "How much disk space does a restore need?"
     """
     with exit_on_error("manual"):
         if page and search:
             raise CommandError("give a page or --search, not both", 2)
         if search:
-            typer.echo("\n".join(matching_sections(search)))
+            hits = best_sections(search)
+            typer.echo(
+                "\n".join(f"{each.reference}\n{indent(fill(each.excerpt, 96), '    ')}" for each in hits)
+            )
         elif page:
             typer.echo(read(page).rstrip())
         else:

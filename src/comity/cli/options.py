@@ -1,7 +1,6 @@
 """Options shared by several commands, declared once so that they have the same name everywhere.
 
-The options that define a keyspace are named after the arguments of KEYSPACE CREATE. `deprecated_options`
-handles older names.
+The options that define a keyspace are named after the arguments of KEYSPACE CREATE.
 """
 
 from __future__ import annotations
@@ -11,6 +10,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+
+DEFAULT_SECRETS_DIR = Path("comity-secrets")
 
 
 def complete_from(*words: str) -> Callable[[], list[str]]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 
 import typer
 
 from comity.cli.errors import fail
+from comity.parsing.decoding import UnreadableText, to_utf8
 
 MAX_PIPED_BYTES = 64 << 10
 
@@ -22,11 +22,11 @@ def ask_password(command: str, example: str, prompt: str = "password", *, twice:
     if len(data) > MAX_PIPED_BYTES:
         fail(command, f"standard input has more than {MAX_PIPED_BYTES:,} bytes; pass only the password", 2)
     try:
-        text = data.decode("utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError:
+        text = to_utf8(data).decode()
+    except UnreadableText:
         fail(command, "the password on standard input is not UTF-8 text", 2)
     # The line may be repeated, as a prompt would require.
-    lines = {line.removesuffix("\r") for line in text.split("\n")} - {""}
+    lines = set(text.split("\n")) - {""}
     if len(lines) != 1:
         problem = "several different lines" if lines else "no password"
         fail(command, f"standard input has {problem}; pass one line, as in `{example} < FILE`", 2)

@@ -95,7 +95,7 @@ def _result(part: Part) -> str:
         lines.append(f"  written since the preview, and left alone: {_names(part.skipped)}")
     if part.differing:
         lines.append(f"  evicted, lost or written during the restore: {_names(part.differing)}")
-    return "\n".join([*lines, *(f"  {warning}" for warning in part.warnings)])
+    return "\n".join([*lines, *(f"  {warning}" for warning in (*part.warnings, *part.sibling_warnings))])
 
 
 def _as_json(part: Part) -> dict[str, object]:

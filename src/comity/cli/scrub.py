@@ -15,6 +15,7 @@ from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import LINE_EVERY_S
 from comity.cli.value_options import duration_option
+from comity.formats.escaping import one_line
 from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.scrub import (
     INCOMPLETE,
@@ -56,7 +57,7 @@ def scrub(
         fail("scrub", str(error), EXIT_CODES[INCOMPLETE])
     with exit_on_error("scrub"), _Display() as display:
         result = ScrubRun(seen, display.show).run(timeout)
-    typer.echo(_as_json(result) if as_json else "\n".join(_lines(result)))
+    typer.echo(_as_json(result) if as_json else "\n".join(map(one_line, _lines(result))))
     raise typer.Exit(EXIT_CODES[result.outcome])
 
 
@@ -84,7 +85,7 @@ class _Display:
         for line in map(describe, now.problems):
             if line not in self.printed:
                 self.printed.add(line)
-                self.console.print(f"found: {line}")
+                self.console.print(f"found: {one_line(line)}")
         text = "repairing" if now.is_repairing else f"scrubbing: {percent} %" if percent < 100 else "waiting"
         self.bar.update(self.task, completed=percent, description=text)
         if not self.console.is_terminal and time.monotonic() >= self.printed_s + LINE_EVERY_S:

@@ -18,8 +18,8 @@ from comity.cli.options import (
     StaticKeyspaces,
     complete_from,
 )
+from comity.cli.secret_arguments import execute_again
 from comity.server.errors import StartError
-from comity.system.containers import hold_sigterm
 
 if TYPE_CHECKING:
     from comity.server.node import Node
@@ -32,6 +32,18 @@ _BACKEND = typer.Option(
 _SET = typer.Option("--set", metavar="NAME=VALUE", help="With --backend: a runtime setting. Repeatable.")
 _STOP_WITH_STDIN = typer.Option(
     "--stop-with-stdin", help="Stop when standard input is closed, for example when the parent process dies."
+)
+_UNENCRYPTED = typer.Option(
+    "--unencrypted", help="Join without an encryption key, even if all voters encrypt their data."
+)
+_GATEWAY = typer.Option(
+    "--gateway", help="Run as a gateway that forwards commands to the cluster at --members."
+)
+_RAISE_FORMAT = typer.Option(
+    "--raise-format", help="Upgrade the data of an old release although a member is lost for good."
+)
+_WITH_DATABASE_0 = typer.Option(
+    "--with-database-0", help="With --gateway: join even if the gateway then stores all of database 0."
 )
 _SENTINEL_PORT = typer.Option(help="Port on which the node reports that it is a sentinel; 0 disables it.")
 _SENTINEL_MASTER = typer.Option(help="Master name under which Sentinel clients also find `default`.")
@@ -106,6 +118,7 @@ def serve(
             help="Enable encryption at rest with a 32-byte key from file:PATH, env:NAME or command:COMMAND."
         ),
     ] = None,
+    unencrypted: Annotated[bool | None, _UNENCRYPTED] = None,
     audit: Annotated[
         str | None,
         typer.Option(help="Audit log directory, or 'none'. Defaults to DATA/audit with --secrets."),
@@ -139,12 +152,8 @@ def serve(
             "--joining", help="Join the running cluster at --members instead of creating a new one."
         ),
     ] = None,
-    gateway: Annotated[
-        bool,
-        typer.Option(
-            "--gateway", help="Run as a gateway that forwards commands to the cluster at --members."
-        ),
-    ] = False,
+    gateway: Annotated[bool, _GATEWAY] = False,
+    with_database_0: Annotated[bool | None, _WITH_DATABASE_0] = None,
     charters: Annotated[
         str | None,
         typer.Option(help="Directory with the charters of Byzantine keyspaces and this node's signing key."),
@@ -155,6 +164,7 @@ def serve(
             "--charters-only", help="Serve only Byzantine keyspaces, without trusting the metadata group."
         ),
     ] = None,
+    raise_format: Annotated[bool | None, _RAISE_FORMAT] = None,
     charter: Annotated[
         str,
         typer.Option(
@@ -218,7 +228,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool) -> 
     from comity.observe.log import EventLog, level_of
     from comity.ops.gateway import join
     from comity.server.config import load
-    from comity.server.expectations import check_data
+    from comity.server.expectations import check_data, record_data
     from comity.server.first_start import check_first_start
     from comity.server.node import serve as run
 
@@ -236,6 +246,8 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool) -> 
         log.emit(level_of(event, fields), event, time.monotonic_ns(), **fields)
 
     def ready(node: Node) -> None:
+        if not stop_with_stdin:  # Its parent, such as `comity up`, manages the directories.
+            record_data(settings, note)
         peer = "" if settings.backend else settings.peer
         line = f"ready node={settings.node} redis={settings.redis} peer={peer} admin={settings.admin}"
         print(line, flush=True)  # noqa: T201
@@ -249,8 +261,7 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool) -> 
 
 def _restart_process(variables: dict[str, str]) -> NoReturn:
     """Run this process's command line again, with the same process ID and standard streams."""
-    hold_sigterm()
     try:
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | variables)  # noqa: S606
+        execute_again(variables)
     except OSError as error:
         raise StartError(f"the node cannot restart itself: {error.strerror}", "start it again") from error

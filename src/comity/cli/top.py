@@ -14,6 +14,7 @@ import typer
 from comity.cli.errors import execute_or_exit
 from comity.cli.options import AsJson, Url
 from comity.cli.value_options import duration_option
+from comity.formats.escaping import one_line
 from comity.keyspaces.shut_out import is_shut_out
 from comity.observe.absence import AWAY
 from comity.observe.cluster_view import ClusterView, NodeView, decode_cluster
@@ -114,7 +115,7 @@ def _render_tables(*tables: Sequence[Row]) -> Any:
 
 
 def _format_cell(column: str, value: object) -> str:
-    text = str(value)
+    text = one_line(str(value))
     return (
         DISPLAY_VALUES.get(text, text).replace(BROKEN, "VIOLATED", 1) if column in ("state", "held") else text
     )

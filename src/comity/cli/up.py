@@ -22,6 +22,26 @@ from comity.system.files import replace_file
 if TYPE_CHECKING:
     from comity.server.config import ServerConfig
 
+ClusterPorts = Annotated[
+    bool,
+    typer.Option("--cluster-ports", help="Also listen for Redis Cluster clients, 300 above each Redis port."),
+]
+SentinelPorts = Annotated[
+    bool,
+    typer.Option(
+        "--sentinel-ports",
+        help="Also listen as a replica 400 above each Redis port, and as a sentinel 500 above it.",
+    ),
+]
+EtcdFronts = Annotated[
+    bool,
+    typer.Option(
+        "--etcd",
+        help="Also serve etcd's API beside each node: from port 2379 on, or with --base-port, 600 above "
+        "each Redis port.",
+    ),
+]
+
 
 def up(
     context: typer.Context,
@@ -62,19 +82,9 @@ def up(
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow a non-loopback --host without TLS and authentication.")
     ] = False,
-    cluster_ports: Annotated[
-        bool,
-        typer.Option(
-            "--cluster-ports", help="Also listen for Redis Cluster clients, 300 above each Redis port."
-        ),
-    ] = False,
-    sentinel_ports: Annotated[
-        bool,
-        typer.Option(
-            "--sentinel-ports",
-            help="Also listen as a replica 400 above each Redis port, and as a sentinel 500 above it.",
-        ),
-    ] = False,
+    cluster_ports: ClusterPorts = False,
+    sentinel_ports: SentinelPorts = False,
+    etcd: EtcdFronts = False,
     watch: Annotated[
         bool,
         typer.Option(
@@ -116,8 +126,7 @@ def up(
         shared += ["--keyspaces", keyspaces]
     for each in keyspace or ():
         shared += ["--keyspace", each]
-    for each in protocol or ():
-        shared += ["--protocol", each]
+    shared += [word for each in protocol or () for word in ("--protocol", each)]
     if is_blank_file(config or os.environ.get("COMITY_CONFIG", "")):
         os.environ.pop("COMITY_CONFIG", None)  # `comity serve` would take that file for a damaged one.
     elif config is not None:
@@ -128,6 +137,7 @@ def up(
     if not sentinel_ports and _needs_free_replica_port(settings, host):
         shared += ["--replica-port", "-1"]
     numbers = _nodes_to_start(data, engine, nodes)
+    _copy_old_data(data, engine, settings)
     if byzantine and not (data / "charters" / f"{byzantine}.charter").exists():
         _create_charter(data / "charters", byzantine, numbers, host, base_port)
     if any(data.glob("charters/*.charter")):
@@ -148,10 +158,31 @@ def up(
         cluster_ports,
         watch=watch,
         sentinel_ports=sentinel_ports,
+        etcd=etcd,
     )
     code = local.run(numbers)
     # After Ctrl-C, do not make `make` report an error because a node died earlier.
     raise typer.Exit(0 if stop_with_parent and local.signalled else code)
+
+
+def _copy_old_data(data: Path, engine: str, settings: ServerConfig | None) -> None:
+    if engine == "memory" or not _has_cluster(data):
+        return
+    from comity.ops.errors import CommandError
+    from comity.ops.local.old_data import copy_if_below_floor
+
+    key_file = data / DISK_KEY_FILE
+    source = f"file:{key_file}" if key_file.exists() else settings.encryption_key if settings else ""
+    try:
+        copy = copy_if_below_floor(data, source)
+    except CommandError as error:
+        print_status(str(error))
+        raise typer.Exit(1) from None
+    if copy:
+        print_status(
+            f"the nodes will raise the format of this data, which its old release then cannot open; {copy} "
+            "has a copy, which you can delete once you do not need that release"
+        )
 
 
 def _needs_free_replica_port(settings: ServerConfig | None, host: str) -> bool:
@@ -194,12 +225,11 @@ def _create_charter(directory: Path, name: str, numbers: list[int], host: str, b
     """Create the charter (signed membership) of a Byzantine keyspace. All signing keys share one directory,
     so this is only for experiments.
     """
-    from comity.formats.versions import SUPPORTED
+    from comity.formats.versions import FLOOR, SUPPORTED
     from comity.ops.charter import create_charter
-    from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 
-    # An earlier release may have written the data, and must still be able to read it.
-    format_ = ORIGINAL_FORMAT if _has_cluster(directory.parent) else SUPPORTED.newest
+    # The upgrade of an existing cluster may yet be rolled back.
+    format_ = FLOOR if _has_cluster(directory.parent) else SUPPORTED.newest
     ports = {node: base_port + node - 1 for node in numbers}
     members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
     try:
@@ -241,7 +271,9 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
         else:
             pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts), keep_secrets)
         if not (data / DISK_KEY_FILE).exists():
-            print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
+            print_status(
+                f"--secure does NOT encrypt the data at rest, because {data / DISK_KEY_FILE} is missing"
+            )
         password = read_password(path / pki_dir.ADMIN_PASSWORD_FILE)
     except (SettingsError, OSError) as error:
         print_status(str(error))

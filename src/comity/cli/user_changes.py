@@ -21,7 +21,7 @@ def execute_and_warn(command: str, url: str, *args: str) -> Any:
         reply = call(*args)
         # On the same connection, because the command may have changed this user's own password.
         with suppress(redis.RedisError, OSError):
-            outdated = decode_status(call("COMITY.STATUS")).outdated_users or []
+            outdated = decode_status(call("COMITY.STATUS")).outdated_users
     for node in outdated:
         from comity.node.runtime.alert_rules import USERS_OUTDATED_TEXT
 

@@ -1,12 +1,14 @@
-"""Declares the options that take a duration or a size, and lets switches take a boolean."""
+"""Declares the options that take a duration or a size, lets switches take a boolean, and checks paths."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import typer
 
+from comity.parsing.paths import TILDE_PROBLEM, has_tilde
 from comity.parsing.scalars import (
     InvalidValueError,
     parse_boolean,
@@ -14,6 +16,9 @@ from comity.parsing.scalars import (
     parse_size,
     parse_whole_duration,
 )
+
+_DATA_PARAMETERS = frozenset({"command", "rules", "match", "prefix", "pattern", "pairs", "program"})
+"""The parameters that hold keys, values, ACL rules or commands, which are passed on as they are."""
 
 
 def duration_option(
@@ -60,6 +65,23 @@ def _number_parser(
         return number
 
     return parse
+
+
+def reject_tildes(command: Any) -> None:
+    """Make the parameters of a command tree reject a path with an unexpanded `~`."""
+    for parameter in command.params:
+        is_checked = isinstance(parameter.callback, partial) and parameter.callback.func is _without_tilde
+        if parameter.name not in _DATA_PARAMETERS and not is_checked:
+            parameter.callback = partial(_without_tilde, parameter.callback)
+    for subcommand in getattr(command, "commands", {}).values():
+        reject_tildes(subcommand)
+
+
+def _without_tilde(callback: Callable[..., Any] | None, context: Any, parameter: Any, value: Any) -> Any:
+    for each in value if isinstance(value, list | tuple) else [value]:
+        if has_tilde(str(each)):
+            raise typer.BadParameter(f"{each} {TILDE_PROBLEM}")
+    return callback(context, parameter, value) if callback else value
 
 
 def resolve_switch_values(root: Any, words: Sequence[str]) -> tuple[list[str], dict[str, Any]]:

@@ -65,7 +65,9 @@ def run(
     loss: Annotated[
         float, typer.Option(help="Fraction of messages between nodes to drop.")
     ] = DEFAULT_SETTINGS.loss,
-    faults: Annotated[str, _choice("Comma-separated faults to inject", FAULTS)] = "none",
+    faults: Annotated[
+        str | None, _choice("Comma-separated faults (default: partition)", [*FAULTS, "none"])
+    ] = None,
     fault_seconds: Annotated[
         float, duration_option("Approximate duration of each fault and of the interval before it.")
     ] = DEFAULT_SETTINGS.fault_seconds,
@@ -98,10 +100,11 @@ def run(
 
     \b
     Example:
-        comity workbench run node.py --workload broadcast --faults partition
+        comity workbench run node.py --workload broadcast --faults partition,pause
     """
     chosen = {name: value for name, value in context.params.items() if name in Settings.__struct_fields__}
-    chosen["faults"] = tuple(kind for kind in faults.replace(",", " ").split() if kind != "none")
+    if faults is not None:
+        chosen["faults"] = tuple(kind for kind in faults.replace(",", " ").split() if kind != "none")
     folder = folder or Path(
         "results", "workbench", f"{workload}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     )

@@ -8,7 +8,8 @@ threaded client (`client`, `connections`) these coroutines block and never suspe
 decides what may be retried, using `request_ids`, `retry` and `errors`. `sessions` preserves session
 guarantees, and `near_cache` caches replies in the client's process. `leases` works with any
 redis-py client. `arguments`, `options` and `urls` check what the constructors are given. `tracing` adds
-calls to the caller's trace. `adapter` isolates all dependence on the redis-py version.
+calls to the caller's trace. `adapter` isolates all dependence on the redis-py version. `plain` covers the
+connections that have no failover.
 """
 
 from comity.client.adapter import IncompatibleRedisError

@@ -155,12 +155,11 @@ def without_automatic_maintenance_notifications(given: Mapping[str, Any]) -> dic
     return {**given, "maint_notifications_config": None} if automatic else dict(given)
 
 
-def connect_without_client_info(connection: Any) -> None:
-    """Run redis-py's handshake without CLIENT SETINFO. For use as `redis_connect_func`."""
-    connection.driver_info = None
-    if version() < (8, 0):
-        connection.lib_name = connection.lib_version = None
-    connection.on_connect()
+def without_client_info() -> dict[str, Any]:
+    """Return the keywords with which `redis.Redis` sends no CLIENT SETINFO."""
+    if "driver_info" in inspect.signature(redis.Redis).parameters:
+        return {"driver_info": None}
+    return {"lib_name": None, "lib_version": None}
 
 
 # -- pools and their options

@@ -21,6 +21,7 @@ from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
 from comity.client.pipeline import PipelineMixin, with_pipelines_of
+from comity.client.plain import REPEATABLE_COMMANDS, AsyncPlainPipeline, aexecute_once
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 from comity.system.forks import after_fork
@@ -63,7 +64,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         For example: `redis://user:password@one:7001,two:7002/0`. `valkey://` means the same, and
         `rediss://` or `valkeys://` selects TLS. The query takes the constructor's keywords, as in
         `?socket_timeout=2&level=session`; an unknown one raises `ValueError`. Other keywords go to the
-        constructor. If both give the same option, the URL takes precedence, with a warning.
+        constructor. Two different values for one option raise `ValueError`.
         """
         return cls(**keywords_from_url(url, given, redis.asyncio.Redis, parse_url))
 
@@ -97,7 +98,7 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         With `transaction`, the commands run atomically in MULTI and EXEC. Pass False if you only want to save
         round trips. `shard_hint` is unused, as in redis-py.
         """
-        kind = _Pipeline if self._has_executor else Pipeline
+        kind = _Pipeline if self._has_executor else AsyncPlainPipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     def json(self, *args: Any, **options: Any) -> Any:
@@ -107,6 +108,10 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
     def ft(self, *args: Any, **options: Any) -> Any:
         """Return redis-py's search commands. Their pipelines are retried like those of `pipeline`."""
         return with_pipelines_of(self, super().ft(*args, **options))
+
+    def ts(self, *args: Any, **options: Any) -> Any:
+        """Return redis-py's time series commands. Their pipelines are retried like those of `pipeline`."""
+        return with_pipelines_of(self, super().ts(*args, **options))
 
     def changes(
         self,
@@ -128,18 +133,23 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         A failed write raises `NotDoneError` if it was not executed, and `UnknownOutcomeError` if it may
         have been.
         """
+        if not self.single_connection_client:
+            return await self._run_command(args, options, None)
+        await self.initialize()
+        async with self._connection_lock:
+            return await self._run_command(args, options, self.connection)
+
+    async def _run_command(self, args: tuple[Any, ...], options: dict[str, Any], connection: Any) -> Any:
         if self._is_plain():
+            if args[0] not in REPEATABLE_COMMANDS:
+                return await aexecute_once(self, args, options)
             return await super().execute_command(*args, **options)  # type: ignore[no-untyped-call]
 
         def parse(reply: Any) -> Awaitable[Any]:
             replay: Any = adapter.AsyncReplayConnection(reply)
             return self.parse_response(replay, args[0], **options)
 
-        if not self.single_connection_client:
-            return await self.caller.command(args, options, parse, None)
-        await self.initialize()
-        async with self._connection_lock:
-            return await self.caller.command(args, options, parse, self.connection)
+        return await self.caller.command(args, options, parse, connection)
 
 
 class _Pipeline(PipelineMixin, Pipeline):  # type: ignore[misc]

@@ -20,7 +20,9 @@ from comity.system.dialing import connect_to_any, resolve
 from comity.system.forks import after_fork, never_destroy
 
 
-class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
+class TcpConnection(FailoverMixin, adapter.AsyncConnection):
+    """An asyncio connection that fails over."""
+
     secure = False
     """Whether the connection uses TLS."""
 
@@ -81,7 +83,7 @@ class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
             return await super().read_response(*args, **options)
         try:  # redis-py logs in, within the deadline of a call.
             return await self.receive(raw=False)
-        except (redis.ConnectionError, redis.TimeoutError):
+        except redis.ConnectionError, redis.TimeoutError:
             self.drop()  # Otherwise redis-py would wait for a silent node to confirm the close.
             raise
 
@@ -97,12 +99,12 @@ class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
             raise
 
 
-class _TlsConnection(_TcpConnection, redis.asyncio.SSLConnection):
+class _TlsConnection(TcpConnection, redis.asyncio.SSLConnection):
     secure = True
 
 
 FAILOVER_CLASSES: dict[Any, Any] = {
-    redis.asyncio.Connection: _TcpConnection,
+    redis.asyncio.Connection: TcpConnection,
     redis.asyncio.SSLConnection: _TlsConnection,
 }
 """The class that replaces each of redis-py's connection classes to add failover."""

@@ -224,7 +224,7 @@ class TaskRefresher(TopologyRefresher):
 
     def _new_probe(self, member: Member) -> Probe:
         check = self._options["redis_connect_func"]
-        options = self._options | {"redis_connect_func": check and check.for_asyncio}
+        options: dict[str, Any] = self._options | {"redis_connect_func": check and check.for_asyncio}
         no_limits: dict[str, Any] = {"socket_timeout": None, "socket_connect_timeout": None}
         kind = _TlsProbe if self._secure else _TcpProbe
         return kind(host=member.host, port=member.port, protocol=2, **no_limits, **options)

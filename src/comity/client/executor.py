@@ -444,7 +444,7 @@ class ExecutorMixin:
 
     @property
     def has_failover(self) -> bool:
-        """Whether comity routes and retries the commands. If not, redis-py may repeat a write unnoticed."""
+        """Whether comity routes and retries the commands. If not, an error may not tell the outcome."""
         return not self._is_plain()
 
     def _is_plain(self) -> bool:

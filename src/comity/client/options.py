@@ -10,7 +10,7 @@ from typing import Any
 from redis.utils import str_if_bytes
 
 from comity.parsing.fields import parse_field
-from comity.parsing.python_arguments import warn_of_weights
+from comity.parsing.python_arguments import reject_weights
 from comity.parsing.scalars import InvalidValueError
 
 _NUMBER_TYPES = {"call_s": float, "wait_s": float, "near_cache": int, "near_cache_bytes": int}
@@ -66,7 +66,7 @@ class Options:
 
 
 def _parse_nodes(given: Any) -> tuple[str, ...]:
-    warn_of_weights("nodes", given)
+    reject_weights("nodes", given)
     listed = given.split(",") if isinstance(given, str) else given
     nodes = tuple(listed) if isinstance(listed, Iterable) else (listed,)
     if any("://" in str(node) for node in nodes):  # It may contain a password, so the error omits it.

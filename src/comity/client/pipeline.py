@@ -146,9 +146,8 @@ def with_pipelines_of(client: Any, commands: Any) -> Any:
 
     def pipeline(transaction: bool = True, shard_hint: Any = None) -> Any:
         made, own = make_plain(transaction, shard_hint), client.pipeline()
-        if isinstance(own, PipelineMixin):
-            classes: tuple[type, type] = type(own), type(made)
-            made.__class__ = _combined(*classes)
+        classes: tuple[type, type] = type(own), type(made)
+        made.__class__ = _combined(*classes)
         return made
 
     commands.pipeline = pipeline

@@ -1,8 +1,7 @@
 """Request IDs, with which the server deduplicates retried writes. See CLIENT ONCE.
 
 A request ID is a random client ID and a sequence number. A connection uses one client ID per replication
-group, and counts from 1 in each. Servers before cluster format version 8 require that, and later ones accept
-it.
+group, and counts from 1 in each.
 """
 
 from __future__ import annotations

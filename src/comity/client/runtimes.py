@@ -16,7 +16,7 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import redis
 import redis.asyncio
@@ -47,8 +47,8 @@ class _Simulated(Protocol):
     def runtime(self) -> Runtime: ...
 
 
-Store: TypeAlias = redis.Redis | _Embedded | _Simulated
-AsyncStore: TypeAlias = redis.asyncio.Redis | _Embedded | _Simulated
+type Store = redis.Redis | _Embedded | _Simulated
+type AsyncStore = redis.asyncio.Redis | _Embedded | _Simulated
 
 
 def error_code(error: BaseException) -> str | None:
@@ -182,7 +182,7 @@ class _RealRuntime(Runtime):
                     async with asyncio.timeout(patience_s):
                         return await session.aexecute(*command)
                 (reply,) = session.submit([command]).result(patience_s)
-            except (TimeoutError, ConnectionResetError):
+            except TimeoutError, ConnectionResetError:
                 raise IndeterminateError("INDETERMINATE the store did not reply in time") from None
         if isinstance(reply, CommandError):
             raise reply

@@ -11,7 +11,9 @@ from redis.backoff import NoBackoff
 
 from comity.client.options import Options
 
-CONFLICTING_OPTIONS = frozenset({"host", "port", "nodes", "connection_pool", "username", "password", "retry"})
+CONFLICTING_OPTIONS = frozenset(
+    {"host", "port", "nodes", "connection_pool", "username", "password", "retry", "unix_socket_path"}
+)
 """The keywords that cannot be combined with `trust="quorum"`."""
 
 
@@ -36,6 +38,8 @@ def apply_trust_options(client: Any, given: dict[str, Any], retry: Any) -> Itera
             f'{min(useless)} cannot be used with trust="quorum": '
             "the charter lists the replicas, and the key identifies the client"
         )
+    if given.get("socket_timeout") is not None:
+        raise ValueError('socket_timeout cannot be used with trust="quorum"; pass call_s=SECONDS')
     if given.get("db"):
         raise ValueError('db cannot be used with trust="quorum": a Byzantine keyspace is in database 0')
     if given.pop("ssl", False) and not given.get("ssl_ca_certs"):

@@ -79,7 +79,7 @@ class ProxyConnection:
         """Start a command, and return its reply or a future of it."""
         command = TABLE.get(name := args[0].upper())
         if command is None or not arity_fits(command, len(args)):
-            return self._reject(unknown_command(args) if command is None else wrong_arity(command))
+            return self._reject(unknown_command(args[:1]) if command is None else wrong_arity(command))
         if not all(key.startswith(self.prefix) for key in keys_of(command, args)):
             return self._reject(
                 resp.error(f"ERR this client can only access keys that begin with '{self.prefix.decode()}'")

@@ -16,15 +16,12 @@ write passes that context back, supersedes every version in it, and becomes a si
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from comity.clocks.fields import canonical_entries, canonical_id, id_order, is_canonical, whole_number
 from comity.clocks.vector import VectorClock
-
-V = TypeVar("V")
 
 
 class Dot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -84,7 +81,7 @@ def update(context: VectorClock, versions: Iterable[DottedVersion], node: int) -
     return DottedVersion(Dot(node, seen + 1), context)
 
 
-class VersionSet(msgspec.Struct, Generic[V], frozen=True):
+class VersionSet[V](msgspec.Struct, frozen=True):
     """The siblings of one value on a replica and their causal context, in one compact structure.
 
     `entries` has (node, count, values), sorted by node. The context includes the first `count` writes that
@@ -157,11 +154,11 @@ class VersionSet(msgspec.Struct, Generic[V], frozen=True):
         return VersionSet(tuple((other, *held[other]) for other in sorted(held, key=id_order)))
 
 
-def _node_of(entry: tuple[int, int, tuple[V, ...]]) -> tuple[bool, int]:
+def _node_of[V](entry: tuple[int, int, tuple[V, ...]]) -> tuple[bool, int]:
     return id_order(entry[0])
 
 
-def _merge_node_entries(
+def _merge_node_entries[V](
     count: int, values: tuple[V, ...], other_count: int, other_values: tuple[V, ...]
 ) -> tuple[int, tuple[V, ...]]:
     if count < other_count:

@@ -326,7 +326,7 @@ class CoreModel(Model[HostState]):
         self.protocol, self.options, self.slow_disks = protocol, options, slow_disks
         self.build_core: Any = protocol.build
         # Unless the view names the leader, electing one takes a timeout.
-        self.bounds = Bounds(clients=1, timeouts=0 if has_managed_membership(protocol) else 1)
+        self.bounds = Bounds(clients=1, crashes=0, timeouts=0 if has_managed_membership(protocol) else 1)
         self.fingerprints = Fingerprints()
 
     def _replay(self, turn: Turn, *calls: tuple[Any, ...]) -> HostState:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from comity.explorer.checker import (
     ANSWERED,
@@ -37,16 +37,31 @@ class Node:
         return f"node {self.number}"
 
 
+class _Unset(int):
+    """A bound that was not given. It counts as 0 until `Bounds.for_model` replaces it."""
+
+
 class Bounds(NamedTuple):
-    """The bounds of a search: the number of nodes, and the maximum of each kind of event per trace."""
+    """The bounds of a search: the number of nodes, and the maximum of each kind of event per trace.
+
+    `crashes` and `timeouts` default to 1 for a model that handles such events, and otherwise to 0.
+    """
 
     nodes: int = 3
     operations: int = 2
     clients: int = 2
     """Maximum number of concurrently pending operations."""
-    crashes: int = 0
-    timeouts: int = 0
+    crashes: int = _Unset()
+    timeouts: int = _Unset()
     duplicates: int = 0
+
+    def for_model(self, model: Model[Any]) -> Bounds:
+        """Return these bounds, with the defaults that let each of the model's handlers run."""
+        crashes, timeouts = int(defines(model, "crash")), int(defines(model, "timers", "timeout"))
+        return self._replace(
+            crashes=crashes if isinstance(self.crashes, _Unset) else self.crashes,
+            timeouts=timeouts if isinstance(self.timeouts, _Unset) else self.timeouts,
+        )
 
 
 class Turn:
@@ -91,7 +106,7 @@ class Turn:
         self.facts.append(fact)
 
 
-class Model(abc.ABC, Generic[State]):
+class Model[State](abc.ABC):
     """A protocol model. States and messages must be immutable and hashable: tuples, named tuples, frozensets.
 
     Methods must be deterministic functions of their arguments. A call that returns the state unchanged and
@@ -140,10 +155,11 @@ class Model(abc.ABC, Generic[State]):
         """
         return observed.after(fact)
 
-    def check(self, states: Mapping[Node, State]) -> None:
-        """Check a global invariant: raise `Violation` if the nodes must not be in these states at the same
-        time.
+    def check(self, states: Mapping[Node, State]) -> bool | None:
+        """Check a global invariant: raise `Violation` or return False if the nodes must not be in these
+        states at the same time.
         """
+        return None
 
     def kind(self, message: Any) -> str:
         """Return the message's kind: the message itself if it is a string, the first element of a plain tuple
@@ -151,3 +167,10 @@ class Model(abc.ABC, Generic[State]):
         """
         first = message[0] if type(message) is tuple and message else message
         return first if isinstance(first, str) else type(message).__name__
+
+
+def defines(model: Model[Any], *methods: str) -> bool:
+    """Return True if the model replaces any of these methods of `Model`."""
+    return any(
+        getattr(getattr(model, name), "__func__", None) is not getattr(Model, name) for name in methods
+    )

@@ -157,6 +157,8 @@ class Reactions:
         self.local_states: dict[Hashable, LocalState] = {}
         self.events: dict[Hashable, InputEvent] = {}
         self.computed_count = 0
+        self.called_methods: set[str] = set()
+        """The handlers that have run."""
         self.initial_reactions = [self._start(Turn(node, self.nodes)) for node in self.nodes]
         swapped = self.nodes[-MAX_SYMMETRIC_NODES:] if symmetry else ()
         orders = (dict(zip(swapped, order, strict=True)) for order in permutations(swapped))
@@ -249,6 +251,7 @@ class Reactions:
     def _compute(self, local: LocalState, event: InputEvent) -> Reaction | None:
         node, before, waiting, latest = local.node_state
         turn = Turn(node, self.nodes)
+        self.called_methods.add(event.method)
         try:
             state = getattr(self.model, event.method)(turn, before, *event.arguments)
         # Any exception is a violation; its trace is what the author needs.

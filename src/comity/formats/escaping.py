@@ -33,6 +33,15 @@ def escape_truncated(data: bytes, max_characters: int) -> str:
     return text
 
 
+def one_line(text: str) -> str:
+    """Return text with its line breaks and other unprintable characters escaped. Backslashes stay, so text
+    that has been escaped before does not change.
+    """
+    if text.isprintable():
+        return text
+    return "".join([each if each.isprintable() else repr(each)[1:-1] for each in text])
+
+
 def _escape_character(character: str) -> str:
     if character in _SHORT_ESCAPES:
         return _SHORT_ESCAPES[character]

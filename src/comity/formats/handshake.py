@@ -15,7 +15,6 @@ from __future__ import annotations
 import hmac
 import re
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -64,7 +63,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     listener really sent it. Usually empty.
     """
     formats: Formats = UNANNOUNCED_FORMATS
-    """The cluster formats that the connecting node can read."""
+    """The cluster formats in which the connecting node can run."""
     invitation: str = ""
     """The join token of a new node; see `comity.node.control.join_tokens`."""
     can_stem: bool = True
@@ -72,6 +71,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     progress: int = 0
     """How far the sender's data directory has come; see `comity.node.storage.progress`. Sent only if it is
     not 0, since format 15.
+    """
+    encryption: str = ""
+    """Whether the sender encrypts its data; see `comity.node.groups.encryption_checks`. Earlier releases omit
+    and ignore it.
     """
 
 
@@ -85,11 +88,17 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sent: bool = False
     """Whether the listener sent the hello whose nonce is in `Hello.asks`."""
     formats: Formats = UNANNOUNCED_FORMATS
-    """The cluster formats that the listener can read."""
+    """The cluster formats in which the listener can run."""
     key_id: str = ""
     """Identifies the listener's cluster key, if the cluster generated that key and requires TLS. Earlier
     releases omit and ignore this field. See `comity.server.joining`.
     """
+    data_format: int = 0
+    """The format of the listener's data, or 0 if it has none. It is below the floor only while the listener
+    waits to raise it. Earlier releases omit and ignore this field and the next; see `node.control.raising`.
+    """
+    position: tuple[int, int] = (0, 0)
+    """The term and index at which the metadata log of such a waiting node ends."""
 
 
 class _HelloPrefix(msgspec.Struct, frozen=True, array_like=True):
@@ -97,8 +106,6 @@ class _HelloPrefix(msgspec.Struct, frozen=True, array_like=True):
 
     version: int
 
-
-Part = TypeVar("Part")
 
 _encode = msgspec.msgpack.Encoder().encode
 _hello = msgspec.msgpack.Decoder(Hello)
@@ -112,15 +119,19 @@ _rejection_decoder = msgspec.msgpack.Decoder(str)
 def encode_hello(hello: Hello) -> bytes:
     """Encode the frame that opens a peer connection."""
     fields = msgspec.structs.astuple(hello)
-    if not hello.progress:
-        fields = fields[:-2] if hello.can_stem else fields[:-1]
+    for is_sent in (hello.encryption, hello.progress, not hello.can_stem):
+        if is_sent:
+            break
+        fields = fields[:-1]
     return encode_frame([(0, HELLO_KIND, _encode(fields))])
 
 
 def encode_challenge(challenge: Challenge) -> bytes:
     """Encode the listener's challenge as a frame."""
     fields = msgspec.structs.astuple(challenge)
-    return encode_frame([(0, CHALLENGE_KIND, _encode(fields if challenge.key_id else fields[:-1]))])
+    if not challenge.data_format:
+        fields = fields[: -2 if challenge.key_id else -3]
+    return encode_frame([(0, CHALLENGE_KIND, _encode(fields))])
 
 
 def encode_proof(proof: bytes) -> bytes:
@@ -203,7 +214,7 @@ def _single_message_body(frame: Sequence[Message], kind: int, error_text: str) -
     return frame[0][2]
 
 
-def _read(decoder: msgspec.msgpack.Decoder[Part], body: bytes | memoryview, what: str) -> Part:
+def _read[Part](decoder: msgspec.msgpack.Decoder[Part], body: bytes | memoryview, what: str) -> Part:
     try:
         return decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

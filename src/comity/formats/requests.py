@@ -304,7 +304,7 @@ class RequestParser:
                         break
                     return True
                 command = gets()
-        except (hiredis.ProtocolError, TypeError):
+        except hiredis.ProtocolError, TypeError:
             pass
         # The reader may hold partial input. Replace it, and let the slow path start over.
         self._reader = hiredis.Reader()

@@ -134,6 +134,9 @@ def _reason(
 ) -> tuple[str, str] | None:
     """Return why a call is rejected and what to do instead in the same mode, which may be empty, or None."""
     flags = command.flags
+    if "needs_log" in flags:
+        feature = "a revisioned map" if command.group == "revmap" else "a lease that outlasts an outage"
+        return f"{feature} {phrases.NEEDS_LOG}", ""
     if is_external(protocol):
         if command.tips == (RANGE_SCAN_TIP,):
             return "storing keys in order needs a log", ""

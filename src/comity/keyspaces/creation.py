@@ -9,7 +9,7 @@ import msgspec
 
 from comity.formats import phrases
 from comity.formats.keyspace_names import is_database_keyspace
-from comity.keyspaces import catalogue, migrations
+from comity.keyspaces import catalogue, migrations, spared
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, GroupSpec, KeyspaceError
 from comity.keyspaces.options import (
     LEVELS,
@@ -48,6 +48,7 @@ class KeyspaceSpec(msgspec.Struct, frozen=True, kw_only=True):
     partition: str = ""
     shards: int = 0
     allowed_nodes: tuple[int, ...] = ()
+    spared_from: str = spared.NONE
 
 
 def desired_state_of(protocols: Mapping[str, AnyProtocol], members: int, spec: KeyspaceSpec) -> DesiredState:
@@ -123,6 +124,7 @@ def creation_edit(
             raise KeyspaceError(f"there is a keyspace {name!r} already; {remedy}")
         if migrations.blocks_creation(catalogue, name):
             raise KeyspaceError(f"the shards of an earlier keyspace {name!r} {phrases.STILL_BEING_REMOVED}")
+        catalogue = spared.with_mark(catalogue, name, spec.spared_from)
         begin = migrations.begin if name in catalogue.migrations else begin_if_ready  # See `blocks_creation`.
         return begin(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 

@@ -39,7 +39,7 @@ def affected_text(event: DestructiveEvent) -> str:
 
 
 def token_with_index(token: str, index: int) -> str:
-    """Return the token of an FT.DROPINDEX DD. It names the index, in a way that older nodes preserve."""
+    """Return the token of an FT.DROPINDEX DD. It names the index, and keeps its length."""
     return f"{index:x}/{token}"[: len(token)]
 
 

@@ -438,6 +438,6 @@ def _command_lines(explained: Mapping[str, Any]) -> list[str]:
             lines += _wrapped(f"{label}: {' '.join(group['names'])}: {group['reason']}", "  ")
     note = (
         "Across shards or keyspaces, MGET, EXISTS, TOUCH, DEL and UNLINK are atomic only if they are "
-        "linearizable and a transaction could use their keys. By default, FLUSHALL spares named keyspaces."
+        "linearizable and a transaction could use their keys."
     )
     return [*lines, *_wrapped(note, "  ")]

@@ -149,19 +149,19 @@ def arm(catalogue: Catalogue, name: str) -> Catalogue:
 
 
 def with_feeds_updated(
-    before: Catalogue, after: Catalogue, wall_ms: int, new_epoch: Callable[[], int], has_tokens: bool = False
+    before: Catalogue, after: Catalogue, wall_ms: int, new_epoch: Callable[[], int]
 ) -> Catalogue:
     """Return `after`, which is to replace `before`, with the feeds that follow from it, and without the
     retired groups that no feed needs any more. Return the same object if that changes nothing.
 
-    `new_epoch` draws a random number. `has_tokens` says whether the cluster's format has `Feed.tokens`.
+    `new_epoch` draws a random number.
     """
     old, feeds = after.feeds or {}, {}
     for name in switched_on(after):
         if (shards := shards_of(after, name)) is None:
             continue
         feed = _continued(old[name], before, after, name, wall_ms) if name in old else None
-        if feed is not None and has_tokens:
+        if feed is not None:
             feed = _with_tokens(feed, shards_of(before, name) or shards, shards, new_epoch)
         feeds[name] = feed or Feed(new_epoch(), before.version + 1)
     if feeds == old:

@@ -24,7 +24,7 @@ def reported_quorum_loss(statuses: Iterable[Status]) -> str:
     A node that does not vote, such as a gateway, never reports the loss. One that is shut out cannot tell.
     """
     reports = [
-        status.quorum_lost or ""
+        status.quorum_lost
         for status in statuses
         if not is_shut_out(status.health, status.node)
         if not (voters := status.metadata.membership.voters) or status.node in voters or status.ready

@@ -61,6 +61,16 @@ def slot_map(catalogue: Catalogue, members: Sequence[int], living: Collection[in
     return _merge_adjacent(found)
 
 
+def gathered_at(leader: int, ranges: Sequence[SlotRange]) -> list[SlotRange]:
+    """Give `leader` all slots but the first of each range. The other owners remain masters, so a client still
+    knows every node, and sends them all a flush, a scan or a subscription.
+    """
+    found = []
+    for first, last, nodes in ranges:
+        found += [SlotRange(first, first, nodes), SlotRange(first + 1, last, (leader,))]
+    return _merge_adjacent(found)
+
+
 def _merge_adjacent(stretches: Sequence[SlotRange]) -> list[SlotRange]:
     """Merge adjacent slot ranges that have the same nodes."""
     found: list[SlotRange] = []

@@ -77,4 +77,5 @@ def promoted(state: WriteState, as_of_ms: int, wall_ms: int) -> WriteState:
     """Return the state of a former standby. Any other state stays as it is."""
     if not state.follower:
         return state
-    return replace(state, follower="", as_of_ms=max(state.as_of_ms, as_of_ms), promoted_ms=wall_ms)
+    as_of_ms = max(state.as_of_ms, as_of_ms)
+    return replace(state, follower="", as_of_ms=as_of_ms, promoted_ms=wall_ms, shortfall="")

@@ -20,9 +20,9 @@ class Availability(msgspec.Struct, frozen=True):
     reason: str = ""
     """Why it cannot read, or else why it cannot write."""
     is_intended: bool = False
-    """Whether only one of the `POLICIES` is in the way. Earlier releases wait for any other cause to end."""
+    """Whether only one of the `POLICIES` is in the way."""
     cause: str = ""
-    """The `Refusal` that `reason` describes. An earlier release reports none."""
+    """The `Refusal` that `reason` describes."""
     needs_attention: bool = False
     """Whether that policy is a fault all the same, as `maxmemory` is."""
 

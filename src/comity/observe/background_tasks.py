@@ -49,7 +49,15 @@ BACKEND_CLEANUP = BackgroundTask(
     quiet_s=100,
 )
 """It has its own alert, because a backend may be gone for good, and a silence must hide no other task."""
+ETCD_FRONT = BackgroundTask(
+    "etcd-front",
+    "etcd front failed",
+    "has no working etcd front ({}); see journalctl -u comity-etcd on its host, or run comity deploy start",
+    "etcd front recovered",
+    is_logged_once=True,
+)
 BACKGROUND_TASKS = (
+    ETCD_FRONT,
     BACKEND_CLEANUP,
     COMPACTION,
     SCRUB,

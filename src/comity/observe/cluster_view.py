@@ -1,6 +1,6 @@
 """One node's view of the whole cluster: the reply to COMITY.CLUSTER and /cluster.
 
-Fields that a release lacks are None, as in `status`. The fields are in the order of the JSON.
+The fields are in the order of the JSON.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from comity.observe.availability import Availability
 from comity.observe.tolerant import Reply, decode, prepare
 
 
-class NodeView(msgspec.Struct, frozen=True, omit_defaults=True):
+class NodeView(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """A member with its `Addresses`, and what was last heard from it."""
 
     node: int
@@ -26,8 +26,7 @@ class NodeView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The age of `sight`."""
     sight: dict[str, Any] | None = None
     """The member's last `NodeSample`, unless that is too old. `sample_in` decodes it."""
-    labels: dict[str, str] | None = None
-    """Since 0.1.0."""
+    labels: dict[str, str]
 
 
 class ShardView(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -36,10 +35,10 @@ class ShardView(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int
     start: int | str
     """The first hash slot, or the first key."""
-    nodes: list[int] | None = None
-    """The nodes that hold it. Since 0.1.0."""
-    replicas: int | None = None
-    """How many should. Since 0.1.0."""
+    nodes: list[int]
+    """The nodes that hold it."""
+    replicas: int
+    """How many should."""
     copies_per_key: int | None = None
     """How many nodes store each key, unless all of them do."""
 
@@ -48,8 +47,7 @@ class KeyspaceView(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True
     """A keyspace and its shards."""
 
     name: str
-    database: int | None = None
-    """Since 0.1.0."""
+    database: int
     replication: str
     level: str
     state: str
@@ -57,7 +55,7 @@ class KeyspaceView(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True
     trouble: str
     partition: str
     requested_shards: int | None = None
-    """A Byzantine keyspace has none. Since 0.4.0."""
+    """A Byzantine keyspace has none."""
     shards: list[ShardView]
 
 
@@ -108,33 +106,30 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     node: int = 0
     at_ms: int = 0
-    logs_ahead_ms: dict[str, int] | None = None
-    """By group, how far the log's time is ahead of the node's. Since 0.1.0."""
+    logs_ahead_ms: dict[str, int] = {}
+    """By group, how far the log's time is ahead of the node's."""
     nodes: list[NodeView] = []
-    absences: dict[str, Absence] | None = None
-    """By node ID. Since 0.4.0."""
-    newest_formats: dict[str, int] | None = None
-    """By node ID. Since 0.4.0."""
+    absences: dict[str, Absence] = {}
+    """By node ID."""
+    newest_formats: dict[str, int] = {}
+    """By node ID."""
     edges_ns: tuple[int, ...] = ()
     """The upper bounds of the histograms' buckets."""
     leader: int = 0
-    availability: dict[str, Availability] | None = None
-    """By keyspace. Since 0.3.0."""
-    quorum_lost: str | None = None
-    """Since 0.2.0."""
-    quorum_remedy: str | None = None
-    """Since 0.2.0."""
+    availability: dict[str, Availability] = {}
+    """By keyspace."""
+    quorum_lost: str = ""
+    quorum_remedy: str = ""
     version: int = 0
     """The version of the catalogue."""
     keyspaces: list[KeyspaceView] = []
     alerts: list[ActiveAlert] = []
-    ineffective_settings: dict[str, list[str]] | None = None
-    """Since 0.1.0."""
+    ineffective_settings: dict[str, list[str]] = {}
     remedies: dict[str, str] = {}
-    machine_id: str | None = None
-    """A name for the node's machine, as in a backup's `disk_machine`. Since 0.8.0."""
-    in_container: bool | None = None
-    """Whether the node runs in comity's image. Since 0.8.0."""
+    machine_id: str = ""
+    """A name for the node's machine, as in a backup's `disk_machine`."""
+    in_container: bool = False
+    """Whether the node runs in comity's image."""
     silences: dict[str, int] = {}
     """By rule, the end of its silence in Unix seconds, or 0 if it has none."""
     decisions: list[Decision] = []
@@ -145,14 +140,14 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     def absence_of(self, node: int) -> Absence | None:
         """Return why a member is out of touch with the reporting node, if that says so."""
-        return (self.absences or {}).get(str(node))
+        return self.absences.get(str(node))
 
 
 prepare(ClusterView)
 
 
 def decode_cluster(reply: Reply | str | bytes) -> ClusterView:
-    """Decode the view of a node of any release. Raise `ValueError` if it is not a JSON object."""
+    """Decode the view of a node. Raise `ValueError` if it is not a JSON object."""
     return decode(reply, ClusterView)
 
 

@@ -1,8 +1,8 @@
 """What tools read from a node's status of one group.
 
 The group's protocol, which may be a user's, chooses the fields and their order. The node therefore passes
-them on as they are, and this module declares those that have a reader. A field is None if the protocol, or
-the release, does not report it.
+them on as they are, and this module declares those that have a reader. A field is None if the protocol does
+not report it.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """A node's replica of a group, or its proxy for a group of which it has no replica."""
 
     protocol: str = ""
+    format: int | None = None
+    """The format of a Byzantine keyspace's charter."""
     role: str | None = None
     leader: int | None = None
     """The leader's ID, or 0 if none is known."""
@@ -57,18 +59,17 @@ class GroupStatus(msgspec.Struct, frozen=True):
     peers: dict[str, PeerProgress] | None = None
     """By node ID, like the next three."""
     catching_up: dict[str, str] | None = None
-    """The progress of each replica that is sent a snapshot or the backlog. Since 0.3.0."""
+    """The progress of each replica that is sent a snapshot or the backlog."""
     stuck: dict[str, str] | None = None
-    """Why such a replica cannot finish. Since 0.3.0."""
+    """Why such a replica cannot finish."""
     snapshot_bytes_sent: dict[str, int] | None = None
-    """Since 0.5.0."""
     store: StoreFigures | None = None
     trouble: str | None = None
     """Why the external backend fails, or ""."""
     readable: bool | None = None
-    """Whether that backend serves reads. Since 0.4.0."""
+    """Whether that backend serves reads."""
     large_collections: list[str] | None = None
-    """A sentence on each collection that nears that backend's limit. Since 0.8.0."""
+    """A sentence on each collection that nears that backend's limit."""
 
     @property
     def membership(self) -> Membership:

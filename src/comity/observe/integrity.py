@@ -32,7 +32,7 @@ class IntegrityStatus(msgspec.Struct, frozen=True):
     uncompared: int = 0
     """The number of shards that are to be compared, and never have been."""
     compares: bool = False
-    """Whether replicas are compared, which starts at `comity upgrade finalize`."""
+    """Whether replicas are compared, which starts when the upgrade is finalized."""
     is_running: bool = False
     percent: int = 0
     """The progress of a running scrub."""

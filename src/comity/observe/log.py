@@ -56,7 +56,6 @@ WARNINGS = frozenset(
         "promise broken",
         "quorum lost",
         "raft.no_quorum",
-        "save ignored",
         "waiting clients interrupted",
         "state engine cannot write, and is tried until it can",
         "storage stalled",
@@ -64,6 +63,7 @@ WARNINGS = frozenset(
         "the clock of a peer is far ahead",
         "torn end of the log cut",
         "tracing option ignored",
+        "waiting to raise the data format",
     }
 )
 """Events that are logged at the warning level, unless they are planned."""

@@ -22,7 +22,7 @@ MESSAGES = {
     "backend opened": "All keys are in the backend; statistics are per process",
     "messages are not shared": "Cannot exchange messages with other processes through the backend",
     "messages are shared again": "Exchange of messages through the backend has resumed",
-    "messages missed": "Disconnected the subscribers, which may have missed messages of other processes",
+    "messages missed": "Disconnected the subscribers, which may have missed messages published elsewhere",
     "messages need transactions": "Backend driver has no transactions, so Pub/Sub stays within this process",
     "quota is unknown": (
         "Cannot learn how full the backend is, so Pub/Sub could fill it; for etcd, allow access to its "
@@ -44,6 +44,7 @@ MESSAGES = {
     "client closed: malformed request": "Disconnected a client after a protocol error",
     "clients closed: the node is cut off": "Disconnected clients, because this node cannot reach a majority",
     "clock adjusted": "Adjusted the clock offset to match the cluster",
+    "cluster formed": "All initial members have met, and the new cluster starts",
     "command failed": "Could not apply a replicated command",
     "compaction failed and will be retried": "Compaction failed; retrying later",
     "connections are not accepted for now": "Temporarily unable to accept connections",
@@ -78,6 +79,9 @@ MESSAGES = {
     "export cancelled": "Cancelled the export of an RDB file",
     "export failed": "Could not export an RDB file",
     "export finished": "Exported an RDB file",
+    "etcd front failed": "The etcd front beside this node fails its health check",
+    "etcd front recovered": "The etcd front beside this node is healthy again, or was removed",
+    "expect-data is missing": "Cannot create the file that keeps this node from starting without its data",
     "export is incomplete": "The exported RDB file may lack data",
     "gray failure": "Detected a degraded node or connection",
     "host started": "Node started",
@@ -149,7 +153,6 @@ MESSAGES = {
     "script says": "Script log message",
     "kept log is unreadable": "Could not read a kept WAL segment; a snapshot is used instead",
     "snapshot refused": "Rejected a snapshot",
-    "save ignored": "SAVE or BGSAVE wrote no file; start the node with --export-dir, or use `comity export`",
     "state engine cannot write, and is tried until it can": "Storage engine cannot write; retrying",
     "state engine failed": "Storage engine failed",
     "state engine writes again": "Storage engine writes resumed",
@@ -174,6 +177,11 @@ MESSAGES = {
         "The users file needs a newer cluster format; for now it applies only on nodes that have it"
     ),
     "view": "Changing the replica configuration",
+    "waiting for the initial members": "Waiting for the other initial members of a new cluster",
+    "waiting to raise the data format": "Waiting for all members before upgrading the data of an old release",
+    "data format raised": "Upgraded the data of an old release",
+    "waiting for the cluster": "The etcd front is waiting for its cluster",
+    "the cluster serves the front": "The cluster answers the etcd front",
     "waiting for the backend": "Cannot reach the backend yet",
 }
 

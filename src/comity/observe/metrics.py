@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import resource
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from functools import cache
 from typing import Any, Protocol
@@ -40,6 +40,21 @@ ERROR_CODES = (
 """The error codes whose counters start at 0. `rate` misses the events that create a series."""
 
 
+def known_code(word: str) -> str:
+    """Return an error's first word if it is one of comity's codes, and otherwise ERR. A script can begin an
+    error with any word, such as a key.
+    """
+    return word if word in ERROR_CODES else "ERR"
+
+
+def by_known_code(counts: Mapping[str, int]) -> dict[str, int]:
+    """Add up counts by the first word of an error to counts by `known_code`."""
+    totals: dict[str, int] = {}
+    for word, count in counts.items():
+        totals[known_code(word)] = totals.get(known_code(word), 0) + count
+    return totals
+
+
 class _Histogram(Protocol):
     edges_ns: tuple[int, ...]
     buckets: list[int]
@@ -67,11 +82,13 @@ def render_parts(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> 
 
 
 def describe_metrics(host: Any) -> list[tuple[str, str, tuple[str, ...], str]]:
-    """Return the name, type, labels and help text of each metric, for the generated documentation."""
-    return [
-        (family.name, family.type, vars(family)["_labelnames"], family.documentation)
-        for family in _Collector(host).collect()
-    ]
+    """Describe each metric of a node, for the generated documentation."""
+    return describe_families(_Collector(host).collect())
+
+
+def describe_families(families: Iterable[Metric]) -> list[tuple[str, str, tuple[str, ...], str]]:
+    """Return the name, type, labels and help text of each metric."""
+    return [(each.name, each.type, vars(each)["_labelnames"], each.documentation) for each in families]
 
 
 class _Part:
@@ -108,7 +125,7 @@ class _Collector:
             labels=["command"],
         )
         for command, histogram in sorted(metrics.latency.items()):
-            buckets, total = _buckets(histogram)
+            buckets, total = cumulative_buckets(histogram)
             latency.add_metric([command], buckets, total)
         yield latency
         yield from self._keyspace_metrics()
@@ -117,8 +134,10 @@ class _Collector:
             if route.calls:
                 calls.add_metric([route.name], route.calls)
         yield calls
-        errors = CounterMetricFamily("comity_errors", "Error replies by error code.", labels=["error"])
-        for prefix, count in sorted((dict.fromkeys(ERROR_CODES, 0) | metrics.errors).items()):
+        errors = CounterMetricFamily(
+            "comity_errors", "Error replies by error code. Codes of scripts count as ERR.", labels=["error"]
+        )
+        for prefix, count in sorted((dict.fromkeys(ERROR_CODES, 0) | by_known_code(metrics.errors)).items()):
             errors.add_metric([prefix], count)
         yield errors
         for name, text, value in (
@@ -158,7 +177,7 @@ class _Collector:
         failed = {group.name: 0 for group in (*router.replicas.values(), *router.proxies.values())}
         for number, histogram in metrics.groups.items():
             if handles := router.handles_of(number):
-                buckets, total = _buckets(histogram)
+                buckets, total = cumulative_buckets(histogram)
                 by_keyspace.add_metric([handles[0].name], buckets, total)
                 failed[handles[0].name] = histogram.failed
         for name, count in failed.items():
@@ -176,7 +195,7 @@ class _Collector:
 
     def _wal_metrics(self) -> Iterable[Metric]:
         host = self.host
-        buckets, total = _buckets(host.metrics.sync)
+        buckets, total = cumulative_buckets(host.metrics.sync)
         yield HistogramMetricFamily(
             "comity_journal_sync_seconds",
             "WAL append and fdatasync latency.",
@@ -443,14 +462,7 @@ class _Collector:
             "Time this node was runnable but waiting for a CPU.",
             value=host.cluster_status.resources().lacked_ns / 1e9,
         )
-        usage = resource.getrusage(resource.RUSAGE_SELF)
-        yield CounterMetricFamily(
-            "process_cpu_seconds", "User and system CPU time.", value=usage.ru_utime + usage.ru_stime
-        )
-        yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
-        yield GaugeMetricFamily(
-            "process_max_resident_memory_bytes", "Peak resident memory.", value=peak_resident_bytes()
-        )
+        yield from process_metrics()
 
 
 def _numeric_fields(status: dict[str, Any], prefix: str = "") -> Iterable[tuple[str, float]]:
@@ -467,7 +479,19 @@ def _bucket_labels(edges_ns: tuple[int, ...]) -> list[str]:
     return [str(edge / 1e9) for edge in edges_ns]
 
 
-def _buckets(histogram: _Histogram) -> tuple[list[tuple[str, float]], float]:
+def process_metrics() -> Iterator[Metric]:
+    """Yield the CPU time and the memory of this process."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    yield CounterMetricFamily(
+        "process_cpu_seconds", "User and system CPU time.", value=usage.ru_utime + usage.ru_stime
+    )
+    yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
+    yield GaugeMetricFamily(
+        "process_max_resident_memory_bytes", "Peak resident memory.", value=peak_resident_bytes()
+    )
+
+
+def cumulative_buckets(histogram: _Histogram) -> tuple[list[tuple[str, float]], float]:
     """Return a histogram's cumulative (upper bound, count) buckets and its sum, with times in seconds."""
     total = 0
     buckets = []

@@ -32,6 +32,6 @@ REFUSAL_REMEDIES: dict[str, str] = {
     Refusal.SCRIPT: "Wait for the script, or end it with SCRIPT KILL or FUNCTION KILL.",
     Refusal.MAXMEMORY: "Delete keys, or use `comity config set` to raise the keyspace's maxmemory or to "
     "choose a maxmemory-policy that can evict its keys.",
-    Refusal.PAUSE: "Wait for the pause to end, or send CLIENT UNPAUSE to each paused node.",
+    Refusal.PAUSE: "Wait for the pause to end, or send CLIENT UNPAUSE.",
 }
 """The next step for each cause that no other problem of the verdict explains."""

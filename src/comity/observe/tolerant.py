@@ -6,16 +6,15 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin
+from typing import Any, cast, get_args, get_origin
 
 import msgspec
 
-T = TypeVar("T", bound=msgspec.Struct)
 Reply = Mapping[str, Any]
 """A JSON object as a node sent it."""
 
 
-def decode(reply: T | Reply | str | bytes, kind: type[T]) -> T:
+def decode[T: msgspec.Struct](reply: T | Reply | str | bytes, kind: type[T]) -> T:
     """Return a reply as a `kind`. Unknown fields are ignored, and one of another type counts as missing.
 
     Raise `ValueError` if the reply is not a JSON object.

@@ -17,11 +17,11 @@ The other modules, by subject:
 
     Reaching a cluster   cluster_lookup, profile, login, own_node, server_identity
     Talking to it        node_choice, redis_connection, admin_http, outcomes, reply_text
-    Its state            node_status, keyspace_status, copy_progress, settled
-    Changing it          member_checks, gateway, charter, keyspace_creation
+    Its state            node_status, old_servers, keyspace_status, copy_progress, settled
+    Changing it          member_checks, gateway, charter, keyspace_creation, backend_upgrade
     Backups              backup_control, backup_common, backup_place
     Diagnosis            scrub, support_bundle, audit_logs
     Clients              shell, bench, connecting
     Child processes      processes, progress_file
-    Messages             errors, manual
+    Messages             errors, manual, manual_search
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import secrets
 import time
 from dataclasses import dataclass
 from functools import partial
@@ -18,12 +19,13 @@ import hiredis
 from comity.ops.login import Login, current
 from comity.ops.redis_connection import explain_error
 from comity.system.dialing import connect_to_any, resolve
-from comity.version import ASK_FOR_ERRORS
+from comity.version import ALLOW_ANY_ORDER, ASK_FOR_ERRORS
 
 CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S = 30.0
 PREPARED_REQUESTS = 2000
 """The maximum number of distinct pipelines that are encoded in advance and then sent in rotation."""
+DELETES_PER_PIPELINE = 100
 TESTS = ("set", "get", "incr", "mset", "ping")
 
 
@@ -52,7 +54,10 @@ class UnreachableError(ConnectionError):
 
 
 class LoadGenerator:
-    """Runs benchmark tests over `clients` connections, each with up to `pipeline` requests in flight."""
+    """Runs benchmark tests over `clients` connections, each with up to `pipeline` requests in flight.
+
+    Its keys have a random prefix, so it touches no keys but its own.
+    """
 
     def __init__(self, host: str, port: int, clients: int, pipeline: int, size: int, keys: int) -> None:
         self._host = host
@@ -61,17 +66,23 @@ class LoadGenerator:
         self._pipeline_depth = pipeline
         self._value = "x" * size
         self._key_count = keys
+        self.prefix = f"bench:{secrets.token_hex(6)}:"
+        self._written_keys: set[str] = set()
+        self._has_sent = False
 
     def _command(self, test: str, rng: random.Random) -> tuple[str, ...]:
-        def key() -> str:
-            return f"bench:{rng.randrange(self._key_count):08d}"
+        def key(kind: str = "") -> str:
+            name = f"{self.prefix}{kind}{rng.randrange(self._key_count):08d}"
+            if test != "get":
+                self._written_keys.add(name)
+            return name
 
         if test == "set":
             return ("SET", key(), self._value)
         if test == "get":
             return ("GET", key())
         if test == "incr":
-            return ("INCR", f"bench:counter:{rng.randrange(self._key_count):08d}")
+            return ("INCR", key("counter:"))
         if test == "mset":
             return ("MSET", *(part for _ in range(10) for part in (key(), self._value)))
         return ("PING",)
@@ -87,15 +98,31 @@ class LoadGenerator:
 
     async def run(self, test: str, requests: int) -> BenchResult:
         """Run one test. Raise `OSError` if the server is unreachable or disconnects."""
-        loop, login = asyncio.get_running_loop(), current()
         rounds = max(1, requests // (self._client_count * self._pipeline_depth))
         prepared = self._encode_pipelines(test)
+        return await self._send(test, prepared, self._client_count, rounds, self._pipeline_depth)
+
+    async def delete_keys(self) -> bool:
+        """Delete the keys that the tests may have written. Return whether that succeeded."""
+        commands = [hiredis.pack_command(("DEL", key)) for key in sorted(self._written_keys)]  # type: ignore[arg-type]
+        if not (commands and self._has_sent):
+            return True
+        depth = min(DELETES_PER_PIPELINE, len(commands))
+        commands += commands[: -len(commands) % depth]  # Every pipeline must be full.
+        prepared = [b"".join(commands[at : at + depth]) for at in range(0, len(commands), depth)]
+        try:
+            return not (await self._send("del", prepared, 1, len(prepared), depth)).errors
+        except OSError:
+            return False
+
+    async def _send(
+        self, test: str, prepared: list[bytes], clients: int, rounds: int, depth: int
+    ) -> BenchResult:
+        loop, login = asyncio.get_running_loop(), current()
         addresses, connections = await resolve(self._host), []
         try:
-            for number in range(self._client_count):
-                connection = _Connection(
-                    prepared, number * 37, rounds, self._pipeline_depth, loop.create_future()
-                )
+            for number in range(clients):
+                connection = _Connection(prepared, number * 37, rounds, depth, loop.create_future())
                 connect = partial(
                     loop.create_connection,
                     lambda connection=connection: connection,
@@ -108,10 +135,11 @@ class LoadGenerator:
                     await asyncio.wait_for(connection.log_in(login), REPLY_TIMEOUT_S)
                 connections.append(connection)
                 try:
-                    await asyncio.wait_for(connection.greet(ASK_FOR_ERRORS), REPLY_TIMEOUT_S)
+                    for greeting in (ASK_FOR_ERRORS, ALLOW_ANY_ORDER):
+                        await asyncio.wait_for(connection.greet(greeting), REPLY_TIMEOUT_S)
                 except TimeoutError:
                     raise UnreachableError(f"no response for {REPLY_TIMEOUT_S:g} s") from None
-            began = time.perf_counter()
+            began, self._has_sent = time.perf_counter(), True
             for connection in connections:
                 connection.send()
             done = asyncio.gather(*(connection.done for connection in connections))
@@ -134,7 +162,7 @@ class LoadGenerator:
 
         return BenchResult(
             test,
-            len(latencies) * self._pipeline_depth,
+            len(latencies) * depth,
             sum(connection.errors for connection in connections),
             seconds,
             percentile(0.5),

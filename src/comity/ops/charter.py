@@ -16,11 +16,13 @@ from msgspec.structs import replace
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from comity.client.adapter import connect_without_client_info
+from comity.client.adapter import without_client_info
 from comity.client.topology import parse_address
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FLOOR, SUPPORTED
 from comity.keyspaces.catalogue import DEFAULT, check_name
 from comity.ops import login
+from comity.ops.cluster_lookup import find_cluster
+from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.protocols.byzantine import ByzantineOptions
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, CharterError, Replica, write_charters
 from comity.protocols.byzantine.messages import DoubleVote
@@ -50,6 +52,20 @@ class ReplicaStatus(msgspec.Struct):
     """The newest format in which the replica can run the keyspace."""
 
 
+def default_format(url: str) -> int:
+    """Return the format for a new charter: that of the cluster at `url`, or the newest one without a cluster.
+
+    A cluster that does not answer may yet be rolled back, so it gets the format of the previous release.
+    """
+    if find_cluster(url).login is None:
+        return SUPPORTED.newest
+    try:
+        formats = [each.status.format or FLOOR for each in query_members(url) if each.status]
+    except NoNodeReachableError:
+        return FLOOR
+    return min(max([FLOOR, *formats]), SUPPORTED.newest)
+
+
 def create_charter(
     directory: Path,
     name: str,
@@ -57,12 +73,10 @@ def create_charter(
     clients: Iterable[str] = ("app",),
     open_: bool = False,
     options: ByzantineOptions | None = None,
-    format_: int = ORIGINAL_FORMAT,
+    format_: int = SUPPORTED.newest,
 ) -> Path:
     """Write the first signed version of a charter, generate any missing keys, and return the charter's path.
     With `open_`, the replicas accept unsigned writes.
-
-    The default format is the one that every release can read, because the cluster may yet be rolled back.
     """
     check_name(name)
     if reason := SUPPORTED.unsupported_reason(format_, "the charter"):
@@ -186,7 +200,7 @@ def _query_replica(charter: Charter, replica: Replica, *amendment: bytes) -> Rep
     """
     ca = os.environ.get("COMITY_CA", "")
     options = login.Login(secure=bool(ca), ca=ca).for_redis
-    options |= {"protocol": 2, "redis_connect_func": connect_without_client_info}  # SETINFO needs a login.
+    options |= {"protocol": 2, **without_client_info()}  # SETINFO needs a login.
     try:
         with redis.Redis(
             *parse_address(replica.redis), socket_timeout=2.0, retry=Retry(NoBackoff(), 0), **options

@@ -48,7 +48,8 @@ def find_cluster(url: str, source: str = "--url") -> FoundCluster:
 
 def is_profile_hidden() -> bool:
     """Return whether a cluster of `comity up` in this directory takes precedence over the profile."""
-    return _cluster_of_up("") is not None
+    local = _cluster_of_up("")
+    return local is not None and not (local.login and not local.login.secure and local.login.password)
 
 
 def _cluster_at(url: str, source: str, ca: str = "") -> FoundCluster:
@@ -61,11 +62,12 @@ def _cluster_of_up(source: str) -> FoundCluster | None:
     """A stopped cluster counts too. Otherwise a command that was meant for it would go to the profile's."""
     if not os.path.exists(DEFAULT_DATA_DIR):
         return None
-    from comity.ops.local.data_dir import URL, supervisor_pid, url_and_ca_of
+    from comity.ops.local.data_dir import PROBE_PASSWORD, URL, supervisor_pid, url_and_ca_of
 
     url, ca = url_and_ca_of(DEFAULT_DATA_DIR) if supervisor_pid(DEFAULT_DATA_DIR) else ("", "")
     if url:
-        return _cluster_at(url, source, ca)
+        found, is_closed = _cluster_at(url, source, ca), os.path.exists(DEFAULT_DATA_DIR / PROBE_PASSWORD)
+        return _with_saved_login(found, has_scheme=True) if is_closed else found
     if not os.path.exists(DEFAULT_DATA_DIR / URL):
         return None
     notices = []

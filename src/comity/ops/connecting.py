@@ -8,7 +8,6 @@ from typing import Any
 from comity.client import AsyncClient, Client
 from comity.ops.cluster_lookup import find_cluster
 from comity.ops.login import Login
-from comity.ops.server_identity import identity_check
 
 _LOGIN_KEYWORDS = frozenset({"username", "password", "credential_provider"})
 _ADDRESS_KEYWORDS = ("host", "port", "nodes", "unix_socket_path", "connection_pool", "redis_connect_func")
@@ -57,4 +56,4 @@ def _keywords(url: object, given: dict[str, Any]) -> dict[str, Any]:
     if given.keys() & _LOGIN_KEYWORDS:  # One user's password is not sent for another.
         login = login._replace(user="", password="")
     keywords = {"nodes": found.addresses, "db": found.database, **login.for_redis, **login.connection_options}
-    return keywords | identity_check(login) | given
+    return keywords | given

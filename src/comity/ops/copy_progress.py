@@ -47,5 +47,5 @@ def replicas_behind(earlier: Mapping[int, Status], later: Mapping[int, Status]) 
 def _voters(statuses: Mapping[int, Status]) -> Iterator[tuple[int, str, GroupStatus]]:
     for node, status in statuses.items():
         for name, replica in status.groups.items():
-            if node in replica.membership.voters and name not in (status.elsewhere or ()):
+            if node in replica.membership.voters and name not in status.elsewhere:
                 yield node, name, replica

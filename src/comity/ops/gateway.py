@@ -63,5 +63,6 @@ def _request_membership(url: str, settings: ServerConfig) -> str:
     if not leader.admin:
         return f"the leader, node {leader.node}, has no admin port; add the gateway with `comity member add`"
     where = {"node": settings.node, "peer": settings.peer, "redis": settings.redis, "gateway": True}
+    where["with_database_0"] = settings.with_database_0
     status, answer = post_json(leader.admin, "/members", {"action": "add", "keyspace": "default", **where})
     return "" if status == 200 else str(answer.get("error", answer))

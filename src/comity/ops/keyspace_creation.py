@@ -1,4 +1,4 @@
-"""Lets a tool create a keyspace soon after one with the same name was dropped."""
+"""Lets a tool create a copy of a keyspace, even soon after one with the same name was dropped."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 
 from comity.formats import phrases
+from comity.formats.keyspace_names import key_prefix
+from comity.keyspaces import spared
 from comity.ops.errors import CommandError
 
 KEYSPACE_TIMEOUT_S = 60.0
@@ -13,16 +15,23 @@ KEYSPACE_TIMEOUT_S = 60.0
 RETRY_S = 0.1
 
 
-def create_keyspace(send: Callable[..., object], name: str, *definition: str) -> None:
+def create_keyspace(
+    send: Callable[..., object], name: str, *definition: str, mark: str = spared.NONE
+) -> None:
     """Send KEYSPACE CREATE, and repeat it while the shards of a dropped keyspace are in its way.
 
     `send` takes the words of a command. Like this function, it raises `CommandError` for an error reply.
+    The keyspace gets the `mark` of the one that it copies.
     """
+    marking: tuple[str, ...] = (phrases.SPARED_FROM, mark) if mark != spared.NONE and key_prefix(name) else ()
     deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
     while True:
         try:
-            send("KEYSPACE", "CREATE", name, *definition)
+            send("KEYSPACE", "CREATE", name, *definition, *marking)
         except CommandError as error:
+            if marking and phrases.SPARED_FROM in str(error):
+                marking = ()  # The cluster has no marks yet, and spares all named keyspaces.
+                continue
             if phrases.STILL_BEING_REMOVED not in str(error) or time.monotonic() > deadline_s:
                 raise
             time.sleep(RETRY_S)

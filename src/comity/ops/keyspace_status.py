@@ -99,7 +99,9 @@ def query_keyspaces(address: str, name: str = "") -> list[KeyspaceStatus]:
     if not rows:
         rows = [[name, "", "", ""]]
         answers = [json.dumps({"trouble": str(found)}) for found in answers]
-    infos = [{} if isinstance(found, redis.RedisError) else json.loads(found) for found in answers]
+    infos: list[dict[str, Any]] = [
+        {} if isinstance(found, redis.RedisError) else json.loads(found) for found in answers
+    ]
     return [
         KeyspaceStatus(name, replication, level, state, info)
         for (name, replication, level, state), info in zip(rows, infos, strict=True)
@@ -180,9 +182,8 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[tuple[Ke
     moved_s = time.monotonic()
     while True:
         found, statuses, error = _query_status(url, name)
-        # A node before release 0.4.0 keeps the cancellation of an earlier change when it drops a keyspace.
         is_dropped = gone and found is not None and not found.state
-        if not is_dropped and (cancellation := cancellations(statuses).get(name)):
+        if cancellation := cancellations(statuses).get(name):
             raise CommandError(cancellation, 1)
         if is_moving_data(statuses) or (found is not None and found.state not in ("", ACTIVE)):
             moved_s = time.monotonic()
@@ -196,8 +197,6 @@ def poll_change(url: str, name: str, *, gone: bool = False) -> Iterator[tuple[Ke
                 f"{error}; the change may still be in progress, check `comity keyspace list`", 1
             )
         time.sleep(POLL_S)
-    if found.state and "trouble" in found.info:  # The status of an earlier release has no cancellations.
-        raise CommandError(f"keyspace {name!r} was not changed: {found.info['trouble']}", 1)
 
 
 def _query_status(url: str, name: str) -> tuple[KeyspaceStatus | None, Known, str]:
@@ -209,7 +208,7 @@ def _query_status(url: str, name: str) -> tuple[KeyspaceStatus | None, Known, st
         found = query_keyspaces(next(iter(_leader_first(seen).values())), name)[0]
     except (NoNodeReachableError, redis.RedisError, OSError) as error:
         return None, {}, str(error)
-    return found, narrowed_to(name, statuses_of(seen, name)), found.info.get("trouble", "")
+    return found, narrowed_to(name, statuses_of(seen)), found.info.get("trouble", "")
 
 
 def format_progress(move: Mapping[str, Any]) -> str:

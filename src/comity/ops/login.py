@@ -59,7 +59,7 @@ class Login(NamedTuple):
 
     @property
     def for_redis(self) -> dict[str, Any]:
-        """The keyword arguments for `redis.Redis`."""
+        """The keyword arguments for `redis.Redis`. They include the check of the server's identity."""
         found: dict[str, Any] = {}
         if self.password:
             found = {"username": self.user or None, "password": self.password}
@@ -70,7 +70,15 @@ class Login(NamedTuple):
                 "ssl_check_hostname": self.checks_hostname,
             }
             found |= {name: value for name, value in self.options if name in TLS_OPTIONS}
+        if self._has_own_ca:
+            from comity.ops.server_identity import server_check
+
+            found["redis_connect_func"] = server_check(self.ca)
         return found
+
+    @property
+    def _has_own_ca(self) -> bool:
+        return self.secure and bool(self.ca) and dict(self.options).get("ssl_cert_reqs") != "none"
 
     def url(self, hosts: str) -> str:
         """Return a URL with these credentials for `hosts` (HOST:PORT,...). This is the inverse of
@@ -94,7 +102,9 @@ class Login(NamedTuple):
         """An SSL context for client connections, or None without TLS."""
         if not self.secure:
             return None
-        context = ssl.create_default_context(cafile=self.ca or None)
+        from comity.ops.server_identity import context_of
+
+        context = context_of(self.ca) if self._has_own_ca else ssl.create_default_context()
         options = dict(self.options)
         context.check_hostname = self.checks_hostname
         if options.get("ssl_cert_reqs") == "none":

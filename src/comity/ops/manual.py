@@ -7,6 +7,8 @@ from pathlib import Path
 
 from comity.ops.errors import CommandError
 
+CHANGELOG = "changelog"
+"""The page with the upgrade steps of earlier releases. Its file is beside the manual's folder."""
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FENCE_OR_HEADING = re.compile(r"^ *```.*?^ *```|^(#+) ([^\n]*)", re.DOTALL | re.MULTILINE)
 """Matches code blocks too, so that a comment in one is not taken for a heading."""
@@ -17,7 +19,8 @@ def pages() -> dict[str, Path]:
     # A wheel has the manual inside the package, and a clone has it beside `src`.
     for folder in (_PACKAGE / "docs", _PACKAGE.parents[1] / "docs"):
         if files := sorted(folder.rglob("*.md")):
-            return {file.relative_to(folder).with_suffix("").as_posix(): file for file in files}
+            named = {file.relative_to(folder).with_suffix("").as_posix(): file for file in files}
+            return named | {CHANGELOG: folder.with_name("CHANGELOG.md")}
     raise CommandError("this installation has no manual; read docs/ in comity's repository", 1)
 
 
@@ -28,7 +31,7 @@ def read(reference: str) -> str:
     A folder stands for its overview.
     """
     given, _, anchor = reference.partition("#")
-    name = re.sub(r"^(\.\./|docs/)+|\.md$", "", given)
+    name = re.sub(r"^(\.\./|docs/)+|\.md$", "", given).replace("CHANGELOG", CHANGELOG)
     known = pages()
     found = [each for each in (name, f"{name}/README") if each in known]
     found = found or [each for each in known if each.endswith(f"/{name}")]
@@ -39,27 +42,10 @@ def read(reference: str) -> str:
     text = known[found[0]].read_text(encoding="utf-8")
     if not anchor:
         return text
-    sections = _sections(text)
-    if anchor not in sections:
-        raise CommandError(f"{found[0]} has no section {anchor!r}; it has {', '.join(sections)}", 2)
-    return sections[anchor]
-
-
-def matching_sections(words: str) -> list[str]:
-    """Return the sections that contain all words in any case, as `PAGE#SECTION`.
-
-    Those with the most words in their names come first, and then those that repeat the words most often.
-    """
-    wanted, found = words.lower().split(), []
-    for name, file in pages().items():
-        for anchor, text in _sections(file.read_text(encoding="utf-8"), with_subsections=False).items():
-            reference = f"{name}#{anchor}"
-            counts = [f"{reference} {text}".lower().count(word) for word in wanted]
-            if counts and all(counts):
-                found.append((-sum(word in reference for word in wanted), -min(counts), reference))
-    if not found:
-        raise CommandError(f"no section contains {words!r}; try fewer words", 1)
-    return [reference for _, _, reference in sorted(found)]
+    by_anchor = sections(text)
+    if anchor not in by_anchor:
+        raise CommandError(f"{found[0]} has no section {anchor!r}; it has {', '.join(by_anchor)}", 2)
+    return by_anchor[anchor]
 
 
 def title(file: Path) -> str:
@@ -67,15 +53,15 @@ def title(file: Path) -> str:
     return file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
-def _sections(text: str, with_subsections: bool = True) -> dict[str, str]:
+def sections(text: str, with_subsections: bool = True) -> dict[str, str]:
     """Return each section by the anchor that links use."""
     headings = [each for each in _FENCE_OR_HEADING.finditer(text) if each[1]]
-    sections: dict[str, str] = {}
+    found: dict[str, str] = {}
     for at, heading in enumerate(headings):
         ends = (
             each for each in headings[at + 1 :] if not with_subsections or len(each[1]) <= len(heading[1])
         )
         end = next((each.start() for each in ends), None)
         anchor = re.sub(r"[^\w\- ]", "", heading[2]).lower().replace(" ", "-")
-        sections.setdefault(anchor, text[heading.start() : end])
-    return sections
+        found.setdefault(anchor, text[heading.start() : end])
+    return found

@@ -60,7 +60,7 @@ def removal_losses(node: int, leader: NodeStatus, seen: Sequence[NodeStatus]) ->
 
 def machines_in(report: str) -> dict[int, str]:
     """Return the machine of each member that names one, from a reply to COMITY.CLUSTER."""
-    labels = {each.node: each.labels or {} for each in decode_cluster(report).nodes}
+    labels = {each.node: each.labels for each in decode_cluster(report).nodes}
     return {node: each[MACHINE_LABEL] for node, each in labels.items() if MACHINE_LABEL in each}
 
 
@@ -69,7 +69,7 @@ def query_machines(address: str) -> dict[int, str]:
     try:
         with connect(address, STATUS_TIMEOUT_S) as client:
             return machines_in(client.execute_command("COMITY.CLUSTER"))
-    except (RedisError, OSError, ValueError):
+    except RedisError, OSError, ValueError:
         return {}
 
 

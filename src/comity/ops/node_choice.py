@@ -58,7 +58,7 @@ def standing_of(status: Status) -> Standing:
     """Return the standing of a node that has reported its status."""
     if status.ready and not status.quorum_lost:
         return Standing.SERVES
-    default = (status.availability or {}).get("default")
+    default = status.availability.get("default")
     if default is not None and default.reads and not status.quorum_lost:
         return Standing.SERVES_IN_PART
     has_data = status.known_catalogue.version or status.metadata.applied

@@ -16,6 +16,7 @@ from comity.keyspaces.shut_out import reported_quorum_loss
 from comity.observe.cluster_view import decode_cluster
 from comity.observe.group_status import GroupStatus
 from comity.observe.status import Addresses, Status, decode_status
+from comity.ops.old_servers import require_supported
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
 from comity.parsing.addresses import WILDCARD_HOSTS
 
@@ -70,13 +71,13 @@ class NodeStatus:
 
     @property
     def gateways(self) -> set[int]:
-        """The members that the cluster has recorded as gateways. There are none before format 14."""
-        return set(self.status.gateways or ()) if self.status else set()
+        """The members that the cluster has recorded as gateways."""
+        return set(self.status.gateways) if self.status else set()
 
     @cached_property
     def keyspaces(self) -> dict[str, GroupStatus]:
         """The node's status for each keyspace, by name, including keyspaces of which it holds no replica."""
-        return {} if self.status is None else (self.status.elsewhere or {}) | self.status.groups
+        return {} if self.status is None else self.status.elsewhere | self.status.groups
 
     @property
     def is_disposable(self) -> bool:
@@ -87,36 +88,38 @@ class NodeStatus:
     @property
     def addresses(self) -> dict[int, Addresses]:
         """The addresses of all members according to this node, by node ID."""
-        return {} if self.status is None else self.status.member_addresses
+        return {} if self.status is None else self.status.addresses
 
     @property
     def admin(self) -> str:
         """The address at which to reach the node's admin port, or "" if it has none or did not respond."""
-        admin = (self.addresses[self.node].admin or "") if self.status is not None else ""
+        admin = self.addresses.get(self.node, Addresses()).admin or ""
         host, colon, port = admin.rpartition(":")
         if colon and host.strip("[]") in WILDCARD_HOSTS:  # It also listens where Redis clients go.
             host = self.redis.rpartition(":")[0]
         return host + colon + port
 
 
-def query_members(url: str, open_client: Callable[[str, float], Any] | None = None) -> list[NodeStatus]:
+def query_members(
+    url: str, open_client: Callable[[str, float], Any] | None = None, *, any_release: bool = False
+) -> list[NodeStatus]:
     """Query every member, starting from the nodes in the URL, and return the results in node ID order.
 
     `open_client` replaces `connect`. Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if
-    no node responds.
+    no node responds. Raise as `require_supported` does, unless the caller can handle `any_release`.
     """
-    return query_addresses(resolve_url(url), open_client)
+    return query_addresses(resolve_url(url), open_client, any_release=any_release)
 
 
 def query_addresses(
-    addresses: list[str], open_client: Callable[[str, float], Any] | None = None
+    addresses: list[str], open_client: Callable[[str, float], Any] | None = None, *, any_release: bool = False
 ) -> list[NodeStatus]:
     """Like `query_members`, but start from Redis addresses. The login is that of the URL resolved last."""
     query = partial(_status, open_client or connect)
 
     def query_listed(status: Status) -> dict[int, str]:
         """Query the members that a node lists, and return their Redis addresses."""
-        listed = {node: found.redis for node, found in status.member_addresses.items()}
+        listed = {node: found.redis for node, found in status.addresses.items()}
         unqueried = [redis for redis in listed.values() if redis and redis not in replies]
         replies.update(zip(unqueried, pool.map(query, unqueried), strict=True))
         return listed
@@ -131,14 +134,18 @@ def query_addresses(
             raise NoNodeReachableError(unreachable_message(addresses, *causes))
         # A node without a catalogue, such as one that has lost its disk, knows only its configured members.
         first = max(answers, key=_authority)
-        members = query_listed(first)
+        members = query_listed(first) or {first.node: ""}
         if not first.ready:
             # Its list may be outdated. It stays in the result, even if it is no longer a member.
             found = [each.status for each in _match_replies(members, replies) if each.status is not None]
             if ready := next((status for status in found if status.ready), None):
                 own = {node: address for node, address in members.items() if node == first.node}
                 members = own | query_listed(ready)
-    return _match_replies(members, replies)
+    seen = _match_replies(members, replies)
+    if not any_release:
+        for status in filter(None, (each.status for each in seen)):
+            require_supported(status)
+    return seen
 
 
 def _authority(status: Status) -> tuple[bool, bool]:
@@ -191,9 +198,7 @@ def keyspaces_by_database(seen: Iterable[NodeStatus]) -> dict[int, str]:
     """Return the keyspace of each database that exists, according to the node with the newest catalogue."""
     statuses = [each.status for each in seen if each.status is not None]
     newest = max(statuses, key=lambda status: status.known_catalogue.version, default=Status())
-    # A node of an earlier release reports no databases.
-    numbers = {"default": 0} if newest.databases is None else newest.databases
-    return {number: name for name, number in numbers.items()}
+    return {number: name for name, number in (newest.databases or {"default": 0}).items()}
 
 
 def _match_replies(members: dict[int, str], replies: Mapping[str, NodeStatus | str]) -> list[NodeStatus]:
@@ -216,6 +221,6 @@ def _status(open_client: Callable[[str, float], Any], address: str) -> NodeStatu
             found = json.loads(client.execute_command("COMITY.STATUS"))
     except (redis.RedisError, OSError, ValueError) as error:
         return explain_error(error)
-    if not isinstance(found, dict) or (status := decode_status(found)).addresses is None:
+    if not isinstance(found, dict) or not (status := decode_status(found)).node:
         return "the server is not a comity node"
     return NodeStatus(status.node, address, found)

@@ -29,7 +29,7 @@ class _StoredProfile(msgspec.Struct, frozen=True):
 def profile_path() -> Path:
     """Return the path of the profile, which may not exist."""
     directory = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return Path(os.environ.get("COMITY_PROFILE") or Path(directory, "comity", "profile.json"))
+    return Path(os.environ.get("COMITY_PROFILE") or Path(directory, "comity", "profile.json")).expanduser()
 
 
 def save_profile(url: str, ca: Path | None = None) -> Path:
@@ -64,6 +64,10 @@ def _copy_ca(ca: Path, directory: Path) -> str:
     text = ca.read_bytes()
     copy = directory.absolute() / f"ca-{hashlib.sha256(text).hexdigest()[:16]}.crt"
     replace_file(copy, text)
+    from comity.ops.server_identity import revocation_list
+
+    if found := revocation_list(str(ca)):
+        replace_file(copy.with_suffix(".crl"), found.path.read_bytes())
     return str(copy)
 
 

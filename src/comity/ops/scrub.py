@@ -45,10 +45,8 @@ class ClusterIntegrity:
         for each in seen:
             if each.status is None:
                 absent[each.node] = "is unreachable"
-            elif (report := each.status.integrity) is None:
-                absent[each.node] = "runs a release that cannot scrub"
             else:
-                nodes[each.node] = report
+                nodes[each.node] = each.status.integrity
         now = cls(nodes, absent)
         absent |= dict.fromkeys(
             now.nodes_with(kinds.REPAIR_WAITS) & absent.keys(), "is waiting for its repair"
@@ -218,7 +216,7 @@ class ScrubRun:
             try:
                 with connect(each.redis) as client:
                     client.execute_command("COMITY.SCRUB", "START")
-            except (redis.ConnectionError, redis.TimeoutError, OSError):
+            except redis.ConnectionError, redis.TimeoutError, OSError:
                 continue  # It is reported as unreachable or unfinished.
             except redis.RedisError as error:
                 raise CommandError(f"node {each.node}: {explain_error(error)}", 2) from None

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.status.redaction import hide_data
+from comity.observe.metrics import known_code
 from comity.ops.node_status import NodeStatus
 from comity.ops.redis_connection import connect, explain_error
 from comity.security.visibility import visible_diagnostics
@@ -71,10 +72,17 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
     return files
 
 
+def _is_foreign_code(field: str) -> bool:
+    word = field.removeprefix("errorstat_")
+    return word not in (field, known_code(word))
+
+
 def _redacted(name: str, reply: Any) -> str:
     """Format a reply as the content of the named file, without keys, command arguments and secrets."""
     if name == "cluster.json":
         return json.dumps(hide_data(json.loads(reply), None), indent=1)
+    if name == "info.txt":
+        reply = {field: value for field, value in reply.items() if not _is_foreign_code(field)}
     if name == "events.json":
         return json.dumps(visible_diagnostics(None, json.loads(reply)))
     if name == "settings.json":

@@ -1,7 +1,8 @@
 """Parses what people write, in flags, files, the environment and commands.
 
 `scalars` reads sizes, durations, booleans and log levels, `fields` chooses among them by a setting's name and
-type, `times` reads points in time, `addresses` handles HOST:PORT, and `urls` reads Redis URLs.
+type, `times` reads points in time, `addresses` handles HOST:PORT, `urls` reads Redis URLs, and `paths`
+finds an unexpanded `~`.
 
 Every reader of a text file uses the functions exported here, so that all accept the same encodings and line
 endings, and all have limits of size and nesting. docs/reference/limits.md states them for users.

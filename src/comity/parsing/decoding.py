@@ -1,23 +1,18 @@
-"""Detects the encoding of text, and converts the text to UTF-8 with line feeds."""
+"""Converts text to UTF-8 with line feeds. It is UTF-8, unless a byte order mark says that it is UTF-16."""
 
 from __future__ import annotations
 
-import codecs
 import io
-import re
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, BinaryIO, cast
 
-CHUNK_BYTES = 1 << 16
+import webencodings
 
-_ENCODINGS = (
-    # The byte order mark of UTF-32LE starts with that of UTF-16LE, so it comes first.
-    (rb"\xff\xfe\0\0|\0\0\xfe\xff", "utf-32"),
-    (rb"\xff\xfe|\xfe\xff", "utf-16"),
-    # Without a mark, the zero bytes of two leading Latin characters reveal UTF-16.
-    (rb"[\t-~]\0[^\0]\0", "utf-16-le"),
-    (rb"\0[\t-~]\0[^\0]", "utf-16-be"),
-)
-"""Pairs of a pattern for the first bytes of a text and the codec that it indicates."""
+CHUNK_BYTES = 1 << 16
+WRONG_ENCODING = "not UTF-8 text; save the file as UTF-8"
+_BROKEN_UTF16 = "not complete UTF-16 text; save the file as UTF-8"
+_HAS_NUL = "not UTF-8 text; save the file as UTF-8 (it has NUL bytes, as UTF-32 and unmarked UTF-16 have)"
 
 
 class UnreadableText(OSError):
@@ -33,67 +28,53 @@ class UnreadableText(OSError):
         return f"{self.filename}: {self.strerror}" if self.filename else str(self.strerror)
 
 
-def encoding_of(head: bytes) -> str:
-    """Return the name of the codec for text that starts with `head`."""
-    return next((name for start, name in _ENCODINGS if re.match(start, head)), "utf-8")
-
-
-def wrong_encoding(encoding: str = "utf-8") -> str:
-    """Return the reason and the remedy for input that `encoding` cannot decode."""
-    return f"not {encoding[:6].upper()} text; save the file as UTF-8"
-
-
 def to_utf8(data: bytes, *, allow_binary: bool = False) -> bytes:
     """Return `data` as UTF-8 with line feeds and without a byte order mark. Raises `UnreadableText`.
 
     With `allow_binary`, bytes that are invalid in UTF-8 are kept.
     """
-    encoding = encoding_of(data)
-    if encoding != "utf-8" or not allow_binary:
-        try:
-            data = data.decode(encoding).encode()
-        except UnicodeDecodeError as error:
-            line = data[: error.start].decode(encoding, "replace").count("\n") + 1
-            raise UnreadableText(f"line {line} is {wrong_encoding(encoding)}") from None
-    return data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    errors = "surrogateescape" if allow_binary else "strict"
+    try:
+        text: str = webencodings.decode(data, webencodings.UTF8, errors)[0]
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(error.encoding, "replace").count("\n") + 1
+        reason = WRONG_ENCODING if error.encoding == "utf-8" else _BROKEN_UTF16
+        raise UnreadableText(f"line {line} is {reason}") from None
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise UnreadableText(f"line {line} is {_HAS_NUL}")
+    return text.replace("\r\n", "\n").replace("\r", "\n").encode("utf-8", errors)
 
 
-class _Transcoder(io.RawIOBase):
-    """A stream of the UTF-8 form of `head` and the rest of `stream`, with line feeds."""
+def utf8_stream(stream: BinaryIO) -> BinaryIO:
+    """Return a stream of the text as `to_utf8` returns it with `allow_binary`, so its reader validates each
+    line. Reading may raise `UnreadableText`. A line is available as soon as it has arrived.
+    """
+    return cast(BinaryIO, io.BufferedReader(_ChunkReader(_utf8_chunks(stream)), CHUNK_BYTES))
 
-    def __init__(self, head: bytes, stream: BinaryIO) -> None:
-        self._head, self._stream, self._encoding = head, stream, encoding_of(head)
-        self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(), True)
-        self._converted = b""
-        """The converted bytes that have not been read yet."""
+
+def _utf8_chunks(stream: BinaryIO) -> Iterator[bytes]:
+    chunks = iter(partial(cast(io.BufferedIOBase, stream).read1, CHUNK_BYTES), b"")
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    try:
+        for number, text in enumerate(webencodings.iter_decode(chunks, "utf-8", "surrogateescape")[0]):
+            if not number and "\0" in text[:2]:
+                raise UnreadableText(_HAS_NUL)
+            yield newlines.decode(text).encode("utf-8", "surrogateescape")
+    except UnicodeDecodeError:
+        raise UnreadableText(_BROKEN_UTF16) from None
+    yield newlines.decode("", final=True).encode()
+
+
+class _ChunkReader(io.RawIOBase):
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks, self._unread = filter(None, chunks), b""
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        while not self._converted:
-            chunk, self._head = self._head or self._stream.read(CHUNK_BYTES), b""
-            try:
-                self._converted = self._decoder.decode(chunk, not chunk).encode()
-            except UnicodeDecodeError:
-                raise UnreadableText(wrong_encoding(self._encoding)) from None
-            if not chunk:
-                break
-        count = min(len(buffer), len(self._converted))
-        buffer[:count], self._converted = self._converted[:count], self._converted[count:]
+        chunk = self._unread or next(self._chunks, b"")
+        count = min(len(buffer), len(chunk))
+        buffer[:count], self._unread = chunk[:count], chunk[count:]
         return count
-
-
-def utf8_stream(stream: BinaryIO, head_bytes: int) -> tuple[bytes, BinaryIO]:
-    """Return up to `head_bytes` of a text as UTF-8 without a byte order mark, and a stream of the rest.
-
-    UTF-8 passes through at no cost, so the caller validates it and accepts CRLF. Other encodings, and text
-    whose first lines end in a lone CR, are converted. For those, this function and the returned stream may
-    raise `UnreadableText`.
-    """
-    head = stream.read(head_bytes)
-    has_only_returns = b"\r" in head[:-1] and b"\n" not in head
-    if encoding_of(head) != "utf-8" or has_only_returns:
-        stream = cast(BinaryIO, io.BufferedReader(_Transcoder(head, stream), CHUNK_BYTES))
-        head = stream.read(head_bytes)
-    return head.removeprefix(codecs.BOM_UTF8), stream

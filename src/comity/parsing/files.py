@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 
-from comity.parsing.decoding import UnreadableText, encoding_of, to_utf8
+from comity.parsing.decoding import UnreadableText, to_utf8
 from comity.parsing.nesting import TOO_DEEP, is_json_too_deep, is_toml_too_deep
+from comity.parsing.paths import TILDE_PROBLEM, has_tilde
 
 MAX_KEY_BYTES = 64 << 10
 """The size limit of a file with one key or password."""
@@ -24,6 +26,8 @@ class FileTooLarge(UnreadableText):
 
 
 def _read_limited(path: FilePath, max_bytes: int) -> bytes:
+    if has_tilde(os.fspath(path)) and not os.path.exists(path):
+        raise UnreadableText(f"its path {TILDE_PROBLEM}", os.fspath(path))
     # The size is not taken from the file's metadata, because a pipe or a device has none.
     with open(path, "rb") as file:
         data = file.read(max_bytes + 1)
@@ -72,12 +76,9 @@ def read_toml(path: FilePath, max_bytes: int) -> bytes:
 
 
 def read_pem(path: FilePath) -> bytes:
-    """Return the text of a PEM file. Reject UTF-16 and UTF-32, because OpenSSL may also open the
-    file itself.
-    """
+    """Return the text of a PEM file. Reject UTF-16, because OpenSSL may also open the file itself."""
     data = _read_limited(path, MAX_LIST_FILE_BYTES)
-    if (encoding := encoding_of(data)) != "utf-8":
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         name = os.path.basename(path)
-        reason = f"{name} is {encoding[:6].upper()} text, which OpenSSL cannot read; save the file as UTF-8"
-        raise UnreadableText(reason)
+        raise UnreadableText(f"{name} is UTF-16 text, which OpenSSL cannot read; save the file as UTF-8")
     return to_utf8(data, allow_binary=True)

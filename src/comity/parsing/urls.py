@@ -120,7 +120,6 @@ def parse_url(url: str, supported: Collection[str]) -> RedisUrl:
     """Parse a URL, whose scheme may be omitted. Raise `UrlError` if it is invalid.
 
     `supported` names the options that the caller honors, apart from `db`, `username`, `password` and `ssl`.
-    As in redis-py, `?db=` overrides the path, and credentials before `@` override those in the query.
     """
     scheme, separator, rest = url.strip().partition("://")
     if not separator:
@@ -133,6 +132,9 @@ def parse_url(url: str, supported: Collection[str]) -> RedisUrl:
     require_supported(options, [*supported, "db", "username", "password", "ssl"])
     user, colon, password = userinfo.partition(":")
     query_user, query_password = options.pop("username", ""), options.pop("password", "")
+    for name, first, second in (("username", user, query_user), ("password", password, query_password)):
+        if first and second and unquote(first) != second:
+            raise UrlError(f"{name} has two values; give it once")
     if (user and not colon and not query_password) or (query_user and not (password or query_password)):
         raise UrlError("it has a user without a password; use rediss://USER:PASSWORD@HOST:PORT")
     secure = TLS_BY_SCHEME[scheme.lower()]
@@ -141,6 +143,8 @@ def parse_url(url: str, supported: Collection[str]) -> RedisUrl:
     secure = options.pop("ssl", secure)
     require_tls_for(options, secure=secure)
     database = options.pop("db", parse_database(path))
+    if path.strip("/") and database != parse_database(path):
+        raise UrlError("db has two values; give it once")
     addresses = tuple(_address(part.strip()) for part in hosts.split(",") if part.strip())
     if not addresses:
         raise UrlError("it must be redis://HOST:PORT")

@@ -101,7 +101,7 @@ class ResourceBased(TwoChoices):
         return (1 + node.in_flight) * node.reported_latency
 
 
-def pick_two(nodes: Sequence[Node], draw: RandomSource) -> tuple[Node, Node]:
+def pick_two[Node: Candidate](nodes: Sequence[Node], draw: RandomSource) -> tuple[Node, Node]:
     """Return two distinct random nodes, or the same one twice if there is only one."""
     count = len(nodes)
     first = int(draw() * count)

@@ -11,15 +11,11 @@ import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from comity.pooling.waiters import Waiter
 
-Item = TypeVar("Item")
-Key = TypeVar("Key")
 
-
-class FairPool(ABC, Generic[Item, Key]):
+class FairPool[Item, Key](ABC):
     """At most `max_connections` items, each of which stands for one connection.
 
     `make` creates an item under the lock, so it must not open the connection. Items are hashed by identity.

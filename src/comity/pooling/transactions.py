@@ -37,3 +37,19 @@ def is_in_transaction(connection: Any) -> bool | None:
     except Exception:  # noqa: BLE001 - these names may mean anything on an unknown object
         return None
     return answer if isinstance(answer, bool) else None
+
+
+def may_be_in_transaction(connection: Any) -> bool:
+    """Return whether an object has a transaction to commit or roll back. A driver that does not tell may."""
+    if (answer := is_in_transaction(connection)) is not None:
+        return answer
+    kind = type(driver_connection(connection))  # An RPC proxy has a callable for every name.
+    return hasattr(kind, "commit") and hasattr(kind, "rollback")
+
+
+def stays_in_transaction(connection: Any) -> bool:
+    """Return whether a transaction is open after a commit or a rollback, which only closing would end."""
+    if hasattr(type(connection), "is_in_transaction"):  # asyncpg has no `rollback`.
+        return connection.is_in_transaction() is True
+    # With `autocommit=False`, sqlite3 begins the next transaction at once.
+    return is_in_transaction(connection) is True and getattr(connection, "autocommit", None) is not False

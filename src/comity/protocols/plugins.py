@@ -23,9 +23,6 @@ from comity.replica import KeyedProtocol, Protocol
 GROUP = "comity.protocols"
 """The entry point group of protocol plugins. Each entry point names a module."""
 
-_FILE_NAMES = {"sim_profiles": ("sim_profiles", "trials")}
-"""The file names to try, in order, for a submodule of a plugin. Earlier releases read only `trials.py`."""
-
 Declared = TypeVar("Declared")
 
 
@@ -48,8 +45,8 @@ class Plugin(NamedTuple):
         with blamed(self.source):
             module = self.module
             if not hasattr(module, name) and hasattr(module, "__path__"):
-                paths = [f"{module.__name__}.{each}" for each in _FILE_NAMES.get(file, (file,))]
-                module = next((importlib.import_module(path) for path in paths if find_spec(path)), module)
+                path = f"{module.__name__}.{file}"
+                module = importlib.import_module(path) if find_spec(path) else module
             found = getattr(module, name, ())
             if not isinstance(found, tuple | list) or not all(isinstance(each, kind) for each in found):
                 raise UnusableProtocol(f"{name} must be a tuple of {kind.__name__}")

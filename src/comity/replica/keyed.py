@@ -227,6 +227,10 @@ class KeyedCore(BaseCore):
         """Return why this replica's own state keeps it from serving, as in "is catching up", or ""."""
         return ""
 
+    def unwritable_reason(self, level: str) -> str:
+        """Like `unready_reason`, for a replica that serves reads but rejects writes at a level."""
+        return ""
+
     @abc.abstractmethod
     def view(self, now_ns: int, view: View) -> None:
         """Adopt a view from the metadata group, unless it is older than the current one."""

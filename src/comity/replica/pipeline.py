@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from comity.replica.logged.chunk_window import ChunkWindow
 
-Position = TypeVar("Position")
 
-
-class Pipeline(Generic[Position]):
+class Pipeline[Position]:
     """The parts in flight to one peer. Its request for a later position acknowledges the earlier parts."""
 
     def __init__(self) -> None:

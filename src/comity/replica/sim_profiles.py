@@ -1,6 +1,6 @@
 """Settings for simulating a protocol and drawing its messages.
 
-A protocol's `sim_profiles.py` (or `trials.py`) may define `TRIALS`, a tuple of `SimProfile`, and `DRAWN`, a
+A protocol's `sim_profiles.py` may define `TRIALS`, a tuple of `SimProfile`, and `DRAWN`, a
 tuple of `DiagramStyle`. By default a protocol gets one profile with every operation that it supports, and its
 messages are styled by the words in their names.
 """

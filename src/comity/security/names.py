@@ -40,7 +40,7 @@ DROPPED_FROM_RULES = frozenset(_OTHER_UNIMPLEMENTED.split()).union(
     (name.decode().lower() for name in UNSUPPORTED_COMMANDS),
 )
 """Further names of Redis and Valkey that comity lacks. A rule that names one is accepted but not stored,
-because a node of an earlier release could not read it.
+because a node of the previous release could not read it.
 """
 
 

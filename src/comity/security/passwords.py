@@ -44,6 +44,6 @@ def matches_argon2(hashes: Iterable[str], password: bytes) -> bool:
         try:
             if argon2.PasswordHasher().verify(each, password):
                 return True
-        except (argon2.exceptions.VerificationError, argon2.exceptions.InvalidHashError):
+        except argon2.exceptions.VerificationError, argon2.exceptions.InvalidHashError:
             continue
     return False

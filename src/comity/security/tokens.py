@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import binascii
 import hmac
-from collections.abc import Mapping
 
 import msgspec
 
@@ -29,19 +28,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
     """The expiry time, in Unix milliseconds."""
     issued_ms: int = 0
-    """The issue time in Unix milliseconds, raised to at least `user_deleted_at_ms`."""
-
-
-def deleted_user_key(user: bytes) -> str:
-    """Return the revocation-list key that stands for all tokens of a deleted user."""
-    return "=" + user.hex()
-
-
-def user_deleted_at_ms(revoked: Mapping[str, int], user: bytes) -> int:
-    """Return when a user of this name was last deleted, plus `MAX_CLOCK_SKEW_MS`, or 0 if the revocation list
-    has no such deletion. The user's tokens that were issued before this time are invalid.
-    """
-    return revoked.get(deleted_user_key(user), MAX_LIFETIME_MS) - MAX_LIFETIME_MS
+    """The issue time in Unix milliseconds, raised to at least `revocations.tokens_valid_from_ms`."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -75,5 +62,5 @@ def read_signed(key: str, password: bytes) -> Token | None:
         return None
     try:
         return _decode(base64.urlsafe_b64decode(payload + b"=" * (-len(payload) % 4)))
-    except (binascii.Error, msgspec.MsgspecError):
+    except binascii.Error, msgspec.MsgspecError:
         return None

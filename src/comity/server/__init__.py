@@ -14,13 +14,13 @@ The other modules, by subject:
 
     Event loop        host_loop, threads, time_slices, watchdog
     Settings          config, config_file, keyspace_config
-    Starting          first_start, joining, expectations, bootstrap_wait, replacement, errors
+    Starting          first_start, joining, raising, expectations, replacement, errors
     Redis port        listener, clients, backlogs, lingering_close, lost_connections
     Keys and TLS      tls, tls_transport, certificates, pki_dir, encryption, charters
     Memory            memory, memory_budget, memory_task
     Backends          engine_calls, disposable, backend_config, backend_url
     Child processes   export_processes, forked_rocksdb
-    Reports           audit, notifier, tracing, http_client, resources, process_info
+    Reports           audit, notifier, tracing, http_client, resources, process_info, front_check
 
 `config`, `encryption`, `errors` and `node` cannot move, because `comity deploy` of other releases imports
 them; see `comity.ops.deploy.remote`.

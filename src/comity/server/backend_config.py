@@ -18,7 +18,8 @@ REQUIREPASS = "requirepass"
 """Given like a runtime setting, as in Redis, but it defines a user and must stay out of the catalogue."""
 _NO_PEERS = "this process has no peers"
 REJECTED_SETTINGS = {
-    **dict.fromkeys(("joining", "gateway", "invitation"), _NO_PEERS),
+    **dict.fromkeys(("joining", "gateway", "with_database_0", "unencrypted", "invitation"), _NO_PEERS),
+    "raise_format": "`comity upgrade backend` raises the format of a backend",
     **dict.fromkeys(
         ("keyspace", "keyspaces", "protocol", "charters", "charters_only"), "the backend stores all keys"
     ),

@@ -68,10 +68,12 @@ def issue(
     days: int = DEFAULT_VALIDITY_DAYS,
     hosts: Sequence[str] = (),
     portable: bool = True,
+    serial: str = "",
 ) -> CertificatePair:
     """Issue a certificate for `identity`, signed by the CA `by`.
 
-    `hosts` are a node's DNS names and addresses. For `portable`, see `identity_uri`.
+    `hosts` are a node's DNS names and addresses. For `portable`, see `identity_uri`. `serial`, in hex,
+    replaces a random serial number.
     """
     issuer, issuer_key = x509.load_pem_x509_certificate(by.certificate), _load_private_key(by.key)
     key = ec.generate_private_key(ec.SECP256R1())
@@ -82,7 +84,7 @@ def issue(
         ExtendedKeyUsageOID.CLIENT_AUTH,
         *([ExtendedKeyUsageOID.SERVER_AUTH] if identity.kind == NODE else []),
     ]
-    builder = _new_builder(subject, issuer.subject, key, now, days)
+    builder = _new_builder(subject, issuer.subject, key, now, days, serial)
     builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     builder = builder.add_extension(_usage(signs=False), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -99,10 +101,15 @@ def _common_name(text: str) -> x509.Name:
 
 
 def _new_builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, days: int
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    now: datetime,
+    days: int,
+    serial: str = "",
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
-    builder = builder.serial_number(x509.random_serial_number())
+    builder = builder.serial_number(int(serial, 16) if serial else x509.random_serial_number())
     return builder.not_valid_before(now - VALIDITY_BACKDATE).not_valid_after(now + timedelta(days=days))
 
 
@@ -221,14 +228,18 @@ def revoke(by: CertificatePair, serials: Iterable[str], now: datetime) -> bytes:
     return builder.sign(_load_private_key(by.key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
+def is_signed_by(crl: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
+    """Return whether a CA has signed a CRL."""
+    key = authority.public_key()
+    try:
+        return isinstance(key, ec.EllipticCurvePublicKey) and crl.is_signature_valid(key)
+    except InvalidSignature:
+        return False
+
+
 def revoked_serials_in(crl: bytes, authority_certificate: bytes) -> frozenset[str]:
     """Return the serial numbers in a CRL. Raises `ValueError` unless this CA signed it."""
     found = x509.load_pem_x509_crl(crl)
-    key = x509.load_pem_x509_certificate(authority_certificate).public_key()
-    try:
-        valid = isinstance(key, ec.EllipticCurvePublicKey) and found.is_signature_valid(key)
-    except InvalidSignature:
-        valid = False
-    if not valid:
+    if not is_signed_by(found, x509.load_pem_x509_certificate(authority_certificate)):
         raise ValueError("the certificate revocation list is not signed by this cluster's CA")
     return frozenset(f"{entry.serial_number:x}" for entry in found)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from comity.keyspaces import catalogue
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import Description
-from comity.keyspaces.backends.shared import catalogue_of, open_spaces
+from comity.keyspaces.backends.shared import BelowFloor, catalogue_of, open_spaces
 from comity.node import HostConfig
 from comity.node.groups.processes.exchange import Exchange
 from comity.node.runtime.dynamic_config import SETTINGS
@@ -64,6 +64,13 @@ async def with_backend(config: HostConfig, settings: ServerConfig, log: Callable
             raise StartError(
                 f"a cluster has attached databases of {settings.cluster!r} at {settings.backend_url}",
                 "attach the others to it too, or pass another --cluster name to start without keys",
+            ) from error
+        except BelowFloor as error:
+            raise StartError(
+                f"cannot use the backend at {settings.backend_url}: {error}; nothing was changed",
+                "if its processes run the previous release, run `comity upgrade finalize` at one; otherwise "
+                "stop them all, back it up, and run `comity upgrade backend` with the same COMITY_BACKEND "
+                "and COMITY_CLUSTER; see `comity manual reference/earlier-releases`",
             ) from error
         except EngineError as error:
             if isinstance(error, NoConnectionLeft):  # In a rolling deploy, another process will free some.

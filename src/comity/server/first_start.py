@@ -6,6 +6,7 @@ A node that has data always starts, because a refusal would be an outage. The al
 from __future__ import annotations
 
 import os
+import re
 
 from comity.security import users
 from comity.security.rights import is_open
@@ -23,12 +24,14 @@ _COPY_USERS = (
 
 
 def check_first_start(settings: ServerConfig, file: str | None) -> None:
-    """Raise `SettingsError` if a new node is less protected than its operator expects. `file` is the path of
-    its settings.
+    """Raise `SettingsError` if a new node is less protected than its operator expects, or would get a
+    keyspace whose name is a list. `file` is the path of its settings.
     """
     has_history = settings.engine != "memory" and (
         not is_unused(settings.data) or read_replacement(settings.data) is not None
     )
+    if not has_history and any(re.search(r"[\s;]", each.strip()) for each in settings.keyspaces.split(",")):
+        raise SettingsError(f"keyspaces is {settings.keyspaces!r}", "separate the names with commas")
     if settings.insecure or has_history:
         return
     if settings.secrets:

@@ -16,18 +16,30 @@ from pathlib import Path
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import FrameParser
-from comity.formats.handshake import MAX_HANDSHAKE_BYTES, Hello, decode_challenge, encode_hello
+from comity.formats.handshake import (
+    MAX_HANDSHAKE_BYTES,
+    NONCE_BYTES,
+    Challenge,
+    Hello,
+    decode_challenge,
+    encode_hello,
+)
+from comity.formats.versions import RUNNABLE
 from comity.node.control.join_tokens import key_id, key_id_in
+from comity.node.control.raising import EARLIER_VERSION
 from comity.replica import Member
 from comity.server.config import ServerConfig
 from comity.server.disk.datadir import identity_of, is_unused
-from comity.server.errors import DataDirectoryError, SettingsError
+from comity.server.encryption import DataKeys, is_encrypted
+from comity.server.errors import DataDirectoryError, SettingsError, StartError
 from comity.server.listener import split_address
 from comity.server.peers.cluster_key import KEY_FILE_NAME, ClusterKeyFile
 from comity.server.replacement import read_replacement
 from comity.server.tls import Tls
 from comity.system.dialing import open_stream
 
+FORMAT_1_REJECTION = b"the peer"
+"""A node of format 1 rejects a hello with plain text that begins like this, which no frame does."""
 PROBE_TIMEOUT_S = 2.0
 """How long a new node waits for a connection to another member, and then for the member to identify its key.
 The DNS lookup does not count. A silent member is ignored.
@@ -43,7 +55,9 @@ async def choose_cluster_key(settings: ServerConfig, tls: Tls | None) -> Cluster
     successor = read_replacement(settings.data) if settings.engine != "memory" else None
     has_data = settings.engine != "memory" and identity_of(settings.data) and not is_unused(settings.data)
     if has_data and (successor is None or successor.begun):
-        secret.use_directory(settings.data)
+        source = settings.encryption_key if wanted and is_encrypted(settings.data) else ""
+        cipher = DataKeys(settings.data, source, created=False).cipher() if source else None
+        secret.use_directory(settings.data, cipher)
         if wanted and secret.text and key_id(secret.text) != wanted:
             raise DataDirectoryError(
                 f"data directory {settings.data} and the join token belong to different clusters",
@@ -55,6 +69,21 @@ async def choose_cluster_key(settings: ServerConfig, tls: Tls | None) -> Cluster
     elif secret.is_from_settings and tls is not None:
         await _check_members(settings, tls, key_id(secret.text))
     return secret
+
+
+def carry_over_key(settings: ServerConfig, secret: ClusterKeyFile) -> None:
+    """Save a rebuilt node's cluster key again, if the data keys that encrypt it were moved aside. If those
+    are lost or damaged, the node depends on its cluster to send the key.
+    """
+    if secret.text or secret.is_from_settings or (successor := read_replacement(settings.data)) is None:
+        return
+    aside, former = successor.directory_aside(Path(settings.data)), ClusterKeyFile()
+    with suppress(StartError, OSError):
+        keys = DataKeys(str(aside), settings.encryption_key, created=False)
+        former.use_directory(settings.data, keys.cipher())
+        if former.text:
+            secret.write(former.text)
+            secret.text = former.text
 
 
 def remember_choice(settings: ServerConfig, secret: ClusterKeyFile) -> None:
@@ -89,18 +118,31 @@ async def _check_members(settings: ServerConfig, tls: Tls, own_key_id: str) -> N
 
 
 async def _key_id_of(member: Member, settings: ServerConfig, tls: Tls) -> str:
-    """Begin a handshake with a member, and return its `Challenge.key_id`, or "" if it does not answer."""
-    hello = Hello(cluster=settings.cluster, node=settings.node, incarnation=0, nonce=os.urandom(16))
+    """Return a member's `Challenge.key_id`, or "" if it does not answer."""
     with suppress(OSError, TimeoutError, ValueError, FrameError):
-        host, port = split_address(member.peer)
-        reader, writer = await open_stream(host, port, tls.outgoing_context, PROBE_TIMEOUT_S)
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            with closing(writer):
-                if tls.verify_node(writer.transport, member.node):
-                    return ""
-                writer.write(encode_hello(hello))
-                parser = FrameParser(MAX_HANDSHAKE_BYTES)
-                while data := await reader.read(MAX_HANDSHAKE_BYTES):
-                    if frames := parser.feed(data):
-                        return decode_challenge(frames[0]).key_id
+        return (await request_challenge(member.node, member.peer, settings, tls)).key_id
     return ""
+
+
+async def request_challenge(node: int, address: str, settings: ServerConfig, tls: Tls | None) -> Challenge:
+    """Begin a handshake with a member, which records nothing about that, and return its challenge.
+
+    Raises `FrameError` for a rejection or another node, and `OSError`, `TimeoutError` or `ValueError`.
+    """
+    nonce, context = os.urandom(NONCE_BYTES), None if tls is None else tls.outgoing_context
+    hello = Hello(cluster=settings.cluster, node=settings.node, incarnation=0, nonce=nonce, formats=RUNNABLE)
+    reader, writer = await open_stream(*split_address(address), context, PROBE_TIMEOUT_S)
+    async with asyncio.timeout(PROBE_TIMEOUT_S):
+        with closing(writer):
+            if tls is not None and (rejection := tls.verify_node(writer.transport, node)):
+                raise FrameError(rejection)
+            writer.write(encode_hello(hello))
+            parser = FrameParser(MAX_HANDSHAKE_BYTES)
+            while data := await reader.read(MAX_HANDSHAKE_BYTES):
+                if data.startswith(FORMAT_1_REJECTION):
+                    raise FrameError(EARLIER_VERSION)
+                if frames := parser.feed(data):
+                    if (challenge := decode_challenge(frames[0])).node != node:
+                        raise FrameError(f"that address belongs to node {challenge.node}")
+                    return challenge
+    raise ConnectionResetError(f"{address} closed the connection without an answer")

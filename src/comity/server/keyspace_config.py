@@ -34,6 +34,8 @@ def _from_specs(specs: Sequence[str], source: str) -> dict[str, dict[str, Any]]:
         replication, colon, level = rest.partition(":")
         if not (equals and name.strip() and replication.strip()) or (colon and not level.strip()):
             raise SettingsError(f"keyspace {word!r} from {source} is not {FLAG_SYNTAX}")
+        if "=" in rest:
+            raise SettingsError(f"keyspace {word!r} from {source} is a list; separate its items with commas")
         name = name.strip()
         if name in found:
             raise SettingsError(f"{source} defines the keyspace {name!r} twice")

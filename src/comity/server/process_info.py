@@ -14,8 +14,8 @@ from comity.system.limits import usable_memory_bytes
 class LocalProcess:
     """The implementation of `ProcessInfo` for a real process. `port` returns the port for Redis clients."""
 
-    def __init__(self, port: Callable[[], int]) -> None:
-        self._port = port
+    def __init__(self, port: Callable[[], int], data_path: str = "") -> None:
+        self._port, self._data_path = port, data_path
 
     def server_fields(self) -> dict[str, object]:
         """Return the operating system, the process ID and the like."""
@@ -25,6 +25,7 @@ class LocalProcess:
             "process_id": os.getpid(),
             "tcp_port": self._port(),
             "executable": sys.executable,
+            "data_dir": self._data_path,
         }
 
     def cpu_fields(self) -> dict[str, object]:

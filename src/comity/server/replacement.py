@@ -1,7 +1,16 @@
 """Replaces a damaged node with one that has a new ID but the same directory, settings and addresses.
 
 `comity rebuild` only writes DIR/successor.json. The node moves the damaged files aside at its next start, so
-that this happens under the directory's lock and as its owner (decision 028).
+that this happens under the directory's lock and as its owner.
+
+The files stay inside the directory, which is often a mount point. The command starts no node, because the
+existing supervisor has the right settings and secrets. It adds a learner whose ID is 1000 higher, and one
+joint configuration change then makes that a voter and removes the old ID. Each step follows from the
+cluster's state, so the command can resume.
+
+The node has forgotten votes and acknowledgements, so reusing its ID would need a separate safety argument for
+each protocol. The next free ID may have been used before, and a StatefulSet's next pod needs it. An automatic
+rebuild would let one bug make all nodes discard their data.
 """
 
 from __future__ import annotations
@@ -59,9 +68,13 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
         """Write the file durably, readable only by the directory's owner. Raises `OSError`."""
         replace_file(directory / REPLACEMENT_FILE, msgspec.json.encode(self) + b"\n")
 
+    def directory_aside(self, directory: Path) -> Path:
+        """Return the subdirectory for the damaged files."""
+        return directory / f"{DAMAGED_DIR_PREFIX}{self.replaces}"
+
     def move_old_files_aside(self, directory: Path) -> None:
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
-        aside = directory / f"{DAMAGED_DIR_PREFIX}{self.replaces}"
+        aside = self.directory_aside(directory)
         make_directory(aside, 0o750)
         for name in FILES_MOVED_ASIDE:
             if os.path.lexists(directory / name):

@@ -1,8 +1,23 @@
-"""Shares the processor among the long tasks of a node, in slices. See decision 44.
+"""Shares the processor among the long tasks of a node, in slices.
 
 Each started task has a thread. If others wait, it is asked to pause after `SLICE_NS`, and has as long again
 to reach a checkpoint. So usually only one runs, and the event loop competes with one thread for the
 interpreter. All decisions are taken on the loop.
+
+Slices go in turn to the client that has had the least time, and to the one that has waited longest. So a
+short task waits for a slice or two, however many long ones there are. All parts of a command share their
+client's time, and a proxied request counts as a client.
+
+A paused task keeps its memory, so each report carries an estimate of it. The largest task may always grow.
+The others share half of `bounds.output_bytes`, and each must leave as much free as it takes.
+
+A task ends at its next report once its client has left or its TIMEOUT has passed. A single call into C cannot
+be interrupted. A client that has closed its socket looks like one that still waits, so its search runs for up
+to `bounds.output_patience_ns`, and any other read to its end.
+
+A fixed pool of threads would let that many requests block all others. With a thread for each task and no
+turns, the event loop would get only one share of the interpreter. Handlers written as generators would slow
+every short command, and a lower limit on work would refuse searches that can complete.
 """
 
 from __future__ import annotations

@@ -51,6 +51,12 @@ def certificate_in_use(certificate: Path) -> Path:
     return certificate
 
 
+def certificate_issued_ms(connection: Any) -> int:
+    """Return the Unix time, in whole seconds, at which the other end's certificate was issued."""
+    valid_from_s = ssl.cert_time_to_seconds(connection.get_extra_info("peercert")["notBefore"])
+    return int(valid_from_s + certificates.VALIDITY_BACKDATE.total_seconds()) * 1000
+
+
 class Tls:
     """A node's TLS contexts and certificate checks.
 

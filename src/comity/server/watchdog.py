@@ -9,6 +9,7 @@ case, at the price of two thread switches for every write.
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from comity.server.peers.client import send_without_loop
 from comity.server.peers.server import PeerPort
 from comity.server.threads import Worker
 from comity.server.time_slices import Lane
-from comity.store.engines import ROCKSDB_THREADS
+from comity.store.engines import COMPACTION_THREADS, ROCKSDB_THREADS
 from comity.system.calls import threads_cpu_ticks
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -109,6 +110,8 @@ class DiskWatchdog:
     ) -> None:
         self._driver, self._clients, self._peers = driver, clients, peers
         self._loop_wait = Wait()
+        self._compaction_wait = Wait(partial(threads_cpu_ticks, COMPACTION_THREADS))
+        """No worker waits for the compactions that only slow the writers, but those may hang too."""
         self._loop_stall: DiskStall | None = None
         """The notice that was last sent for the blocked loop, until the loop runs again."""
         self._is_report_queued = False
@@ -133,7 +136,11 @@ class DiskWatchdog:
     def _run(self) -> None:
         while not self._stopped.wait(self._interval_ns / SECOND_NS):
             self._check_loop()
-            ages_ns: dict[DiskWork, int] = {}
+            # Only Linux shows the CPU time of RocksDB's threads.
+            compaction = (
+                0 if sys.platform == "linux" and self._driver.host.jobs.pacer.awaits_compaction else None
+            )
+            ages_ns = {DiskWork.ENGINE: self._compaction_wait.check(compaction, 0, self._interval_ns)}
             for work, worker, wait in self._workers:
                 age_ns = wait.check(*worker.progress(), self._interval_ns)
                 ages_ns[work] = max(age_ns, ages_ns.get(work, 0))

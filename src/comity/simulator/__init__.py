@@ -17,7 +17,8 @@ From the top layer down (`pyproject.toml` has the exact order):
   from cluster to cluster. `rollbacks` puts disks back to earlier copies. `rewinds` does that to most
   or all servers, while other nodes and the readers of feeds remember the abandoned history.
   `messages` checks what the processes of one backend tell each other.
-  `sweeps` runs scripts while keys expire. All use the operator of `harness`.
+  `revisions` checks the map behind etcd's API. `sweeps` runs scripts while keys expire.
+  All use the operator of `harness`.
 - `logs` plans basic cases whose faults aim at elections, catching up and stored logs.
 - `combined` runs transactions, migrations and flushes at once, beside the real backup of `backups`.
 - `leftovers` checks after each run that no state outlives its retention.

@@ -47,6 +47,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - bystander: a client of a healthy shard got an error, or waited too long.
     - grouping: a request has another reply or effect beside a similar one than alone.
     - expiry: a client has read an expired key, or a TTL has ended too early.
+    - revision, lease, watch: a revisioned map has broken a rule of etcd's API, see `revisions`.
     - fence: a cluster has served rows of a backend that another cluster had attached.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - unexplained: no fault or action explains an error, a delay, a closed connection or an election.
@@ -65,36 +66,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The node on which it was detected, or 0 for none in particular."""
     guilt: Witness | None = None
     """The offending operations, if a history checker found the violation."""
-    is_generated: bool = False
-    """Whether the generated part of the seed found it."""
-    is_backend: bool = False
-    """Whether that was the part which compares an external backend with the model."""
-    is_load: bool = False
-    """Whether its load part found it."""
-    is_crowd: bool = False
-    """Whether its crowd part found it."""
-    is_bystander: bool = False
-    """Whether its bystander part found it."""
-    is_lookalike: bool = False
-    """Whether its lookalike part found it."""
-    is_queue: bool = False
-    """Whether its queue part found it."""
-    is_sentinel: bool = False
-    """Whether its Sentinel part found it."""
-    is_attachment: bool = False
-    """Whether its attachment part found it."""
-    is_message: bool = False
-    """Whether its message part found it."""
-    is_rollback: bool = False
-    """Whether its rollback part found it."""
-    is_combined: bool = False
-    """Whether its combined part found it."""
-    is_sweep: bool = False
-    """Whether its sweep part found it."""
-    is_log: bool = False
-    """Whether its log part found it."""
-    is_rewind: bool = False
-    """Whether its rewind part found it."""
+    workload: str = ""
+    """The name of the workload that found it, or "" for a basic case; see `workload_table`."""
 
 
 class ViolationFound(Exception):

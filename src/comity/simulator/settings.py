@@ -116,6 +116,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The interval at which scrubs are requested, or 0 to turn the scrub off; see `scrubs`."""
     thresholds: dict[str, int] = {}
     """Smaller values for internal thresholds, by their names in `rounds.thresholds`."""
+    scan_tombstones: int = 0
+    """If not 0, a bounded scan gives up at this many deleted records in a row; see `runtime.tombstones`."""
     keeps_segments: bool = True
     """If False, the entries that a replica has missed are kept in the engine, as on a node without a disk."""
     encrypts_wal: bool = False
@@ -241,7 +243,7 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The longest time between two steps of a session, if no fault strikes."""
 
 
-TrafficKind = Literal["light", "set", "insert", "update", "count", "get", "mget", "script", "hash"]
+TrafficKind = Literal["light", "set", "insert", "update", "count", "get", "mget", "script", "hash", "hot"]
 
 
 class Traffic(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -370,6 +372,16 @@ class Rewind(msgspec.Struct, frozen=True, kw_only=True):
     """How long the leases of a chain may outlast a crash. With 0, it confirms each read instead."""
 
 
+class Revisions(msgspec.Struct, frozen=True, kw_only=True):
+    """The fronts of the revision workload; see `revisions.plan`."""
+
+    fronts: int
+    fronts_down_ms: tuple[int, int] = (0, 0)
+    """The start and end of the time in which none of them ticks."""
+    has_small_limits: bool = False
+    """Whether a few names make a large deletion."""
+
+
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """In the combined workload, a write of its `number` to `keys`, or else a `command` in `database`."""
 
@@ -452,6 +464,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     combined: Combined | None = None
     logs: str = ""
     rewind: Rewind | None = None
+    revisions: Revisions | None = None
     is_strict: bool = False
     """Whether the checks apply that only comity's own modes must pass. Their generators set it."""
     format: int = FORMAT

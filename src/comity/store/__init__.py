@@ -17,7 +17,7 @@ are independent of each other, except in that of the command table.
     values/, sessions/, feed/                   B-trees; the sessions of `CLIENT ONCE`; the change feed
     engines/, payloads/, compat/                storage engines; log payloads; Redis's arguments and replies
     errors, limits
-    cache_pool                                  one size limit for the caches of all shards
+    cache_pool, old_formats                     one size limit for all caches; the gates of old log entries
 
 Commands must be deterministic, so that replicas agree: a command may depend only on the state, its arguments
 and the timestamp of its log entry. `limits` bounds the state, and `engines.layout` defines its storage.

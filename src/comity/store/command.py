@@ -6,12 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
 
-from comity.formats.versions import (
-    FIRST,
-    REQUIRES_FINALIZE,
-    WITH_ENTRY_FORMATS,
-)
+from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_ENTRY_FORMATS
 from comity.store.script_forms import NO_FORM, ScriptForm
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
@@ -19,6 +16,7 @@ from comity.store.state.context import CommandContext
 Apply = Callable[[CommandContext, list[bytes]], bytes]
 """A command handler: it takes the context and the arguments, name first, and returns the encoded reply."""
 Normalize = Callable[[list[bytes]], bytes | None]
+BlockOption = Callable[[list[bytes]], bytes | None]
 Notify = Callable[[KeyChange], list[str]]
 """Returns the names of all keyspace notifications for a change, usually from `KeyChange.events`."""
 
@@ -87,6 +85,7 @@ class Command:
       then change nothing and reveal no data.
     - "removes": it only removes data, so it is accepted while the disk is full.
     - "takes_work": it may give a job to a worker, so a stopping node withholds it.
+    - "needs_log": only a mode with a log supports it.
     - "basic": without options, every leaderless mode supports it.
     - "per_key": a leaderless mode may split it into one operation per key.
 
@@ -131,6 +130,8 @@ class Command:
     """The position of the numkeys argument, or 0 if the command has none."""
     timeout_at: int = 0
     """The position of a blocking command's timeout in seconds, or 0 if it has none."""
+    block_option: BlockOption | None = None
+    """For a command that blocks only with BLOCK, returns the argument of that option, or None."""
     script: ScriptForm = NO_FORM
     normalize: Normalize | None = None
     """Runs at the client's node. It returns a last argument with the same effect, which the handler receives
@@ -168,6 +169,7 @@ def command(
     subcommands: tuple[Command, ...] = (),
     numkeys_at: int = 0,
     timeout_at: int = 0,
+    block_option: BlockOption | None = None,
     script: ScriptForm = NO_FORM,
     normalize: Normalize | None = None,
 ) -> Command:
@@ -210,6 +212,7 @@ def command(
         subcommands=subcommands,
         numkeys_at=numkeys_at,
         timeout_at=timeout_at,
+        block_option=block_option,
         script=script,
         normalize=normalize,
     )

@@ -67,4 +67,14 @@ class CommandError(StoreError):
 class LimitError(CommandError):
     """A command has reached a limit that Redis does not have. A transaction or script that contains it has no
     effect, because applications do not expect such a command to fail alone.
+
+    In log entries of formats before `since`, it fails only its command.
     """
+
+    def __init__(self, text: bytes, since: int = 0) -> None:
+        super().__init__(text)
+        self.since = since
+
+
+class ReadAbandoned(BaseException):
+    """Raised from `Rows.on_progress` to stop a read. It is no error, so no handler of errors catches it."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from comity.formats.versions import WITH_INTERNAL_ARITY_ERRORS, WITH_WHOLE_REQUESTS
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
@@ -20,11 +19,14 @@ from comity.store.command_table import (
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.once_receipts import RECEIPT
 from comity.store.commands.patches import PATCH
+from comity.store.commands.reports import REPORT
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
 from comity.store.compat import replies
 from comity.store.errors import CommandError, StoreError
+from comity.store.errors import ReadAbandoned as ReadAbandoned  # noqa: PLC0414
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES, REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.old_formats import WITH_INTERNAL_ARITY_ERRORS, WITH_WHOLE_REQUESTS
 from comity.store.state.context import CommandContext
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
@@ -58,10 +60,6 @@ class RejectedCommand(list[bytes]):
     def __init__(self, reply: bytes) -> None:
         super().__init__()
         self.reply = reply
-
-
-class ReadAbandoned(BaseException):
-    """Raised from `Rows.on_progress` to stop a read. It is no error, so no handler of errors catches it."""
 
 
 class SliceEnded(BaseException):
@@ -124,6 +122,7 @@ _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {
     PATCH,
     KEEP,
     RECEIPT,
+    REPORT,
     ARRIVE,
     DEPART,
 }

@@ -80,9 +80,9 @@ class ScriptForm(NamedTuple):
     """The encoded replies with which a write says that it changed nothing. It need not be replicated then,
     because its key is validated at commit like any key that was read.
     """
-    rewrite: Callable[[list[bytes], bytes], Commands] | None = None
-    """For a write that may have another effect when it is executed again: takes it and its reply, and returns
-    commands that reproduce the result.
+    rewrite: Callable[[list[bytes], bytes, int], Commands] | None = None
+    """For a write that may have another effect when it is executed again: takes it, its reply and the cluster
+    format, and returns commands that reproduce the result.
     """
     overwrite_length: int = 0
     """The number of arguments with which the command replaces its key and replies OK, whatever the state."""

@@ -160,7 +160,7 @@ def is_running(process: int) -> bool:
     """Return whether the process with this positive ID exists. On Linux, a zombie does not count."""
     try:
         os.kill(process, 0)
-    except (ProcessLookupError, OverflowError):
+    except ProcessLookupError, OverflowError:
         return False
     except PermissionError:
         pass  # It belongs to another user.
@@ -265,7 +265,7 @@ def raise_open_file_limit(wanted: int) -> int:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return limit
-        except (OSError, ValueError):  # macOS has a maximum below the hard limit that it reports.
+        except OSError, ValueError:  # macOS has a maximum below the hard limit that it reports.
             limit = limit * 7 // 8
     return soft
 
@@ -354,7 +354,7 @@ def unacknowledged_bytes(connection: socket.socket) -> int:
     """Return how much of a socket's output the kernel still holds, or 0 if the system does not tell."""
     try:
         return int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-    except (OSError, ValueError):  # A closed socket has a negative descriptor.
+    except OSError, ValueError:  # A closed socket has a negative descriptor.
         return 0
 
 

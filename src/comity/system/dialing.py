@@ -14,9 +14,6 @@ import ssl
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from typing import TypeVar
-
-Connection = TypeVar("Connection")
 
 LOOKUP_TIMEOUT_S = 60.0
 REFRESH_WAIT_S = 0.1
@@ -124,7 +121,7 @@ def _ip_address(place: Sequence[object]) -> str:
     return f"{place[0]}%{place[3]}" if len(place) == 4 and place[3] else str(place[0])
 
 
-async def connect_to_any(
+async def connect_to_any[Connection](
     addresses: Sequence[str], connect: Callable[[str], Awaitable[Connection]], timeout_s: float | None
 ) -> Connection:
     """Call `connect` with each IP address until one call succeeds within `timeout_s`. Raises `OSError`.
@@ -139,7 +136,7 @@ async def connect_to_any(
                 return await connect(address)
         except TimeoutError:
             errors.append(TimeoutError(f"the connection to {address} timed out"))
-        except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+        except ssl.SSLError, ConnectionResetError, ConnectionAbortedError:
             raise  # The host was reached.
         except OSError as error:
             errors.append(error)

@@ -54,7 +54,7 @@ def best_clock() -> Callable[[], int]:
     try:
         clock = partial(time.clock_gettime_ns, getattr(time, clock_name(sys.platform)))
         clock()
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return FallbackClock()
     return clock
 

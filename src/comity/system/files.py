@@ -173,4 +173,4 @@ def sync_directory(path: str | Path) -> None:
 
 def state_directory() -> Path:
     """Return the directory in which this user's commands keep files between runs. It may not exist yet."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity").expanduser()

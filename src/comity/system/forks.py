@@ -17,9 +17,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _resets: dict[tuple[int, Callable[[Any], object]], weakref.ref[Any]] = {}
 _kept: dict[int, tuple[int, int]] = {}
@@ -44,7 +42,7 @@ class HomeProcess:
             raise RuntimeError(self.message)
 
 
-def after_fork(owner: T, reset: Callable[[T], object]) -> None:
+def after_fork[T](owner: T, reset: Callable[[T], object]) -> None:
     """Have each forked child call `reset(owner)`, while `owner` exists. `reset` must take no lock."""
     key, forget = (id(owner), reset), _resets.pop
     _resets[key] = weakref.ref(owner, lambda _: forget(key, None))

@@ -13,10 +13,10 @@ def plan(settings: Settings) -> Iterator[Fault]:
     occurs.
     """
     yield from settings.schedule
-    if not settings.faults:
+    if not settings.fault_kinds:
         return
     stream = SeededRng(settings.seed, "faults")
-    kinds = stream.shuffled(settings.faults)
+    kinds = stream.shuffled(settings.fault_kinds)
     turns = max(len(kinds), round(settings.seconds / settings.fault_seconds / 2))
     length = settings.seconds / turns
     for turn in range(turns):

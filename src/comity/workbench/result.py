@@ -50,7 +50,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         settings = self.settings
         values = msgspec.structs.asdict(settings) | {
             "clients": settings.client_count,
-            "faults": "" if settings.schedule else ",".join(settings.faults) or "none",
+            "faults": "" if settings.schedule else ",".join(settings.fault_kinds) or "none",
             "model": self.model or settings.model,
         }
         return {
@@ -64,7 +64,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         """Return sentences that say what the run left out, and which options change that."""
         settings = self.settings
         is_injected = {
-            "faults (--faults)": bool(settings.faults or settings.schedule),
+            "faults (--faults)": bool(settings.fault_kinds or settings.schedule),
             "random message loss (--loss)": settings.loss > 0,
             "reordering (--latency-ms with --distribution)": (
                 settings.latency_ms > 0 and settings.distribution != "constant"
@@ -151,6 +151,8 @@ def _verdict(harness: Harness, history: History, judgement: Judgement) -> tuple[
         # Otherwise a program could pass by sending replies so long that the clients stop before the first
         # fault.
         return "untested", "The history reached its size limit, so the clients stopped early: lower --rate."
+    if judgement.status is Status.UNTESTED:
+        return "untested", "No read succeeded, so the guarantee was not tested: raise --seconds or --rate."
     if judgement.status is Status.UNKNOWN:
         return "unknown", judgement.explanation
     if silent := harness.clients.unfinished_nodes:

@@ -108,8 +108,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the distribution of message latencies, whose mean is `latency_ms`."""
     loss: float = 0
     """The probability that a message between two nodes is lost."""
-    faults: tuple[str, ...] = ()
-    """The kinds of fault to generate at random: keys of `FAULTS`."""
+    faults: tuple[str, ...] | None = None
+    """The kinds of fault to generate at random: keys of `FAULTS`. For the default, see `fault_kinds`."""
     fault_seconds: float = 2
     """The approximate duration of each generated fault."""
     schedule: tuple[Fault, ...] = ()
@@ -133,7 +133,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         require_among("clock", self.clock, CLOCKS)
         require_among("topology", self.topology, TOPOLOGIES)
         require_among("distribution", self.distribution, DISTRIBUTIONS)
-        for kind in (*self.faults, *(fault.kind for fault in self.schedule)):
+        for kind in (*self.fault_kinds, *(fault.kind for fault in self.schedule)):
             require_among("fault", kind, FAULTS)
             if kind == "partition" and self.nodes == 1:
                 raise Unusable("a partition needs at least two nodes")
@@ -153,6 +153,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def client_count(self) -> int:
         """Return the number of clients, with the default resolved."""
         return self.clients or 2 * self.nodes
+
+    @property
+    def fault_kinds(self) -> tuple[str, ...]:
+        """Return the kinds of fault to generate: by default partitions, which even a program that stores
+        nothing on disk must survive.
+        """
+        if self.faults is not None:
+            return self.faults
+        return ("partition",) if self.nodes > 1 and not self.schedule else ()
 
     @property
     def names(self) -> list[str]:

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.workers.contract import BackendMissing, Declined, Notify, Unfinished, Workers, silent
 from comity.workers.on_dask import Dask
@@ -46,12 +46,8 @@ MAX_BATCH = 1_000
 DURATION_WINDOW_TASKS = 100
 """Number of recent task durations used to size the next batch."""
 
-Task = TypeVar("Task")
-Found = TypeVar("Found")
-"""The result type of a task."""
 
-
-def spread(
+def spread[Task, Found](
     function: Callable[[Task], Found],
     tasks: Sequence[Task],
     *,
@@ -72,7 +68,7 @@ def spread(
         workers.close()
 
 
-def spread_over(
+def spread_over[Found, Task](
     workers: Workers,
     function: Callable[[Any], Found],
     tasks: Sequence[Task],

@@ -62,7 +62,7 @@ def _version_guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
 
         address = get_worker().address
         try:
-            from comity.workers.on_dask import TASK_LOCK, code_version
+            from comity.workers.on_dask import TASK_LOCK, code_version  # noqa: PLW0406 - the worker's own
         except ImportError as error:
             return address, f"no compatible comity ({error})", None
         if code_version() != wanted:

@@ -30,7 +30,7 @@ def changes_membership(body: bytes) -> bool:
     """Return whether the request is a valid change of the real membership, which the fuzzer must not send."""
     try:
         operation = _parse_member_operation(msgspec.json.decode(body, type=dict[str, Any]))
-    except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError):
+    except msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError:
         return False
     if isinstance(operation, AddMember):
         return operation.member.node != UNKNOWN_NODE

@@ -87,7 +87,7 @@ class Member(Attacker):
                     node.peer, hello_of(self.sender), key_of(self.sender)
                 )
             self.links[node.number].sendall(frames)
-        except (OSError, FrameError):
+        except OSError, FrameError:
             if node.number in self.links:
                 self.links.pop(node.number).close()
         time.sleep(PAUSE_S)

@@ -83,7 +83,7 @@ class Mutator:
         if data and self.rng.chance(0.7):
             try:
                 return msgspec.msgpack.encode(self.changed(msgspec.msgpack.decode(data)))
-            except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
+            except msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError:
                 pass
         return self.damaged(data)
 

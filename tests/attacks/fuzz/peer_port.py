@@ -99,7 +99,7 @@ class FrameForger:
         if rng.chance(0.7):
             try:
                 body = msgspec.msgpack.encode(self.changes.changed(msgspec.msgpack.decode(body)))
-            except (TypeError, OverflowError, msgspec.DecodeError):  # Some messages have no body.
+            except TypeError, OverflowError, msgspec.DecodeError:  # Some messages have no body.
                 body = self.changes.damaged(body)
         elif rng.chance(0.1):
             body = self.changes.damaged(body)

@@ -9,6 +9,7 @@ import time
 from contextlib import asynccontextmanager
 
 import pytest
+from tests.support.format_1_objects import copy_of
 from tests.support.waiting import async_until
 
 import comity
@@ -52,7 +53,7 @@ def new_client(node, plain_client):
 def opened(new_client):
     @asynccontextmanager
     async def opened(**options):
-        async with new_client() as client, ReplicatedObject(Counter, client, "key", **options) as copy:
+        async with new_client() as client, copy_of(Counter, client, "key", **options) as copy:
             yield copy
 
     return opened
@@ -88,6 +89,18 @@ def test_blocking_call_raises_on_the_loop_and_works_on_another_thread(opened):
             await asyncio.to_thread(copy.close)
             with pytest.raises(CopyStoppedError):
                 await copy.acall(Counter.add)
+
+    asyncio.run(main())
+
+
+def test_change_to_an_item_raises_on_the_loop_and_works_on_another_thread(new_client):
+    async def main():
+        async with new_client() as client, ReplicatedObject(dict, client, "key", initial={1: []}) as carts:
+            cart = await carts.acall(dict.get, 1)
+            with pytest.raises(RuntimeError, match=r"acall\(dict.__setitem__"):
+                cart.append("lost")
+            await asyncio.to_thread(cart.append, "tea")
+            assert await carts.acall(dict.get, 1) == ["tea"]
 
     asyncio.run(main())
 

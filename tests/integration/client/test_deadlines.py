@@ -79,6 +79,7 @@ def test_both_clients_fail_over_from_paused_leader_with_tls() -> None:
         url = "rediss://" + ",".join(each.redis_address for each in cluster.endpoints)
         options = {"call_s": 20, "level": "session", "near_cache": 10, **cluster.login.for_redis}
         with comity.Client.from_url(url, **options) as one:
+            options["redis_connect_func"] = options["redis_connect_func"].for_asyncio
             async with comity.AsyncClient.from_url(url, **options) as other:
                 assert (one.incr("a"), await other.incr("b")) == (1, 1)
                 assert (one.get("a"), await other.get("b")) == (b"1", b"1")

@@ -101,3 +101,10 @@ def test_usual_categories_lack_two_commands(user):
         Lock(user(rules), "jobs:report").holders()
     with Lock(user(f"{rules} +time +comity.at"), "jobs:report", holder="a") as lock:
         assert lock.holders() == ["a"]
+
+
+def test_lock_needs_no_permission_to_outlast_outages(user, plain_client):
+    plain_client.acl_log_reset()
+    with Lock(user(f"{documented('Lock or election')} -comity.lease"), "jobs:report") as lock:
+        assert lock.held
+    assert "comity.lease" not in str(plain_client.acl_log())

@@ -1,4 +1,4 @@
-"""A pool ends the transaction that its check has opened, and no other."""
+"""A pool commits the transaction of its check, and rolls back that of a borrower."""
 
 import asyncio
 import sqlite3
@@ -22,7 +22,7 @@ def execute(db, statement):
 
 @pytest.mark.parametrize("is_open", [False, True])
 @pytest.mark.parametrize("kind", ["driver", "raw", "connection", "session"])
-def test_check_leaves_the_transaction_state_as_it_was(server, driver, kind, is_open):
+def test_connection_is_lent_outside_any_transaction(server, driver, kind, is_open):
     engine = engine_for(server.url, driver, poolclass=NullPool)
     connect = {
         "driver": lambda: driver.connect(server.url),
@@ -37,8 +37,8 @@ def test_check_leaves_the_transaction_state_as_it_was(server, driver, kind, is_o
                 db.commit()
         with pool.connection() as db:
             state = query(server.url, f"SELECT state FROM pg_stat_activity WHERE pid = {pid}")
-            assert state == ["idle in transaction" if is_open else "idle"]
-            assert execute(db, "SHOW app.mine").fetchone()[0] == ("yes" if is_open else "")
+            assert state == ["idle"]
+            assert execute(db, "SHOW app.mine").fetchone()[0] == ""
             assert execute(db, "SHOW app.checked").fetchone()[0] == "yes"
 
 
@@ -57,7 +57,7 @@ def test_async_pool_keeps_every_committed_row(bank):
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_check_that_writes_leaves_sqlite_as_it_was(is_open):
+def test_check_that_writes_leaves_sqlite_idle(is_open):
     with ConnectionPool(
         lambda: sqlite3.connect(":memory:"), check=lambda db: db.execute("DELETE FROM probe")
     ) as pool:
@@ -66,4 +66,4 @@ def test_check_that_writes_leaves_sqlite_as_it_was(is_open):
             if is_open:
                 first.execute("BEGIN")
         with pool.connection() as db:
-            assert (db, db.in_transaction) == (first, is_open)
+            assert (db, db.in_transaction) == (first, False)

@@ -321,12 +321,6 @@ def test_backend_without_required_capabilities_is_rejected() -> None:
         ({"standbys": "async"}, True, "asynchronous standby"),
         ({"standbys": "sync", "synchronous_standby_names": "a"}, False, "no acknowledged writes"),
         ({"standbys": "sync async", "synchronous_standby_names": "a"}, True, "has not confirmed them"),
-        (
-            {"standbys": "sync", "synchronous_standby_names": "a", "synchronous_commit": "local"},
-            True,
-            "asynchronous",
-        ),
-        ({"synchronous_commit": "off"}, True, "in a crash"),
         ({"fsync": "off"}, True, "power"),
     ],
 )

@@ -11,7 +11,6 @@ from tests.support.waiting import until
 from comity.node.groups.external.layout import ALL_VALUES, node_place, nodes_of
 from comity.protocols.engine.contract import ABSENT, ANY, Commit, EngineError, Fenced, Row, Space, Unavailable
 from comity.protocols.engine.receipts import GUARD, Receipts
-from comity.server.external import _postgresql_locks
 from comity.server.external import postgresql as driver
 from comity.store.values.rows import ROW_BITS
 
@@ -75,7 +74,6 @@ def engine(request, postgresql, gate, monkeypatch):
 @pytest.fixture
 def race(postgresql, engine, monkeypatch):
     monkeypatch.setattr(driver, "PATIENCE_S", 60)
-    monkeypatch.setattr(_postgresql_locks, "WAITER_CHECK_INTERVAL_S", 0)
     with ThreadPoolExecutor(4) as pool, psycopg.connect(postgresql.url, autocommit=True) as observer:
         yield Race(engine, observer, pool)
 
@@ -119,7 +117,7 @@ def test_same_space_in_another_schema_does_not_wait(postgresql, race):
 
 def test_commit_in_progress_is_never_settled_as_failed(race):
     race.commit(commit([GUARD])).result()
-    receipt = Receipts(1).issue(race.engine.read(race.space, [GUARD])[0], b"token", 1)
+    receipt = Receipts().issue(race.engine.read(race.space, [GUARD])[0], b"token", 1)
     with race.holding(receipt.added_to(commit([b"k1"]))):
         settling = race.start(receipt.settle, race.engine, race.space)
     assert isinstance(settling.exception(), Unavailable)
@@ -127,8 +125,7 @@ def test_commit_in_progress_is_never_settled_as_failed(race):
 
 
 @pytest.mark.parametrize("method", ["fence", "retire"])
-def test_fence_waits_for_earlier_commits_and_is_not_overtaken(race, method, monkeypatch):
-    monkeypatch.setattr(_postgresql_locks, "WAITER_CHECK_INTERVAL_S", 1000)
+def test_fence_waits_for_earlier_commits_and_is_not_overtaken(race, method):
     with race.holding(commit([b"k1"])) as held:
         assert not race.start(getattr(race.engine, method), race.space._replace(epoch=10)).done()
         later = race.commit(commit([b"k2"]))
@@ -160,19 +157,9 @@ def test_flush_is_not_overtaken(race):
     ],
     ids=["commit", "fence"],
 )
-def test_release_that_locks_only_the_row_waits_and_is_not_overtaken(postgresql, race, statement):
+def test_writer_that_locks_only_the_row_waits(postgresql, race, statement):
     with race.holding(commit([b"k1"])):
         assert not race.start(postgresql.sql, statement.format(race.space.name)).done()
-        assert not (later := race.commit(commit([b"k2"]))).done()
-    assert later.result() == []
-
-
-@pytest.mark.parametrize("cluster_format", [14, 15])
-def test_commit_looks_for_waiters_only_before_finalize(postgresql, race, cluster_format):
-    race.engine.follow_format(cluster_format)
-    with race.holding(commit([b"k1"])):
-        race.start(postgresql.sql, f"SELECT FROM comity_spaces WHERE space = '{race.space.name}' FOR UPDATE")
-        assert race.commit(commit([b"k2"])).done() == (cluster_format == 15)
 
 
 def test_read_that_has_waited_for_a_rewrite_of_the_table_finds_its_rows(postgresql, race):

@@ -13,7 +13,7 @@ from tests.operations.sites import PATIENCE_S
 from tests.support.waiting import until
 
 RESTORED, IMPORTED = SPARE_DATABASES = 8, 9
-PARTIAL = "pass --partial"
+PARTIAL = "pass --partial|the backup has later writes"
 
 
 def await_recovery_point(world) -> None:
@@ -57,6 +57,8 @@ def restore_cluster(world, random):
             random,
             "--data",
             site.path,
+            "--users=old",
+            "--unencrypted",
             steps=20,
             refusals=f"{PARTIAL}|already contains node data|was interrupted",
         )
@@ -112,6 +114,7 @@ def export(world, random):
     words = (
         "export",
         path,
+        "--partial",  # A leaderless keyspace may have a replica that is down.
         "--flavor",
         random.choice(("redis", "valkey")),
         "--url",
@@ -121,7 +124,7 @@ def export(world, random):
     period = began_s, json.loads(world.tool(random, *words, steps=80).output)["at_ms"] / 1000
     with closing(world.new_site("exported")) as site:
         site.start()
-        world.tool(random, "import", path, "--url", site.url, steps=30)
+        world.tool(random, "import", path, "--url", site.url, "--overwrite", steps=30)
         world.check_copy(site, *period, has_indexes=False)
         world.check_definitions(site, *period, kind="library")
     path.unlink()
@@ -134,5 +137,5 @@ def import_data(world, random):
     source.step(30)
     _empty(world.primary, IMPORTED)
     words = "import", f"{source.site.url}/0", "--url", f"{world.primary.url}/{IMPORTED}"
-    world.tool(random, *words, steps=60, observe=read)
+    world.tool(random, *words, "--database", 0, "--overwrite", steps=60, observe=read)
     require_equal("the imported database", read(), views(source.state))

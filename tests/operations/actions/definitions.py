@@ -40,6 +40,9 @@ def _define_keyspace(world, random, verb: str, area) -> None:
         random.choice(LEADERLESS_MODES if area.is_leaderless else LOG_MODES) if name != "default" else "raft"
     )
     command = "KEYSPACE", verb, name, "REPLICATION", mode, "SHARDS", random.choice((1, 1, 2, 3))
+    # Every copy has to keep the mark, or a later flush deletes too much. An upgrade sets it by itself.
+    if verb == "CREATE" and world.primary.call("CONFIG", "GET", "comity-spared-from"):
+        command += "SPAREDFROM", "all"
     world.note(str(command))
 
     def is_accepted() -> bool:
@@ -79,7 +82,9 @@ def create_index(world, random):
         is_full_text = world.is_upgraded and field == b"colour"
         name, analysis = f"{area.prefix}docs", b"redis" if is_full_text else b"plain"
         schema = (
-            ("LANGUAGE", "english", "SCHEMA", field, "TEXT") if is_full_text else ("SCHEMA", field, "TAG")
+            ("LANGUAGE", "english", "SCHEMA", field, "TEXT")
+            if is_full_text
+            else ("ANALYSIS", "plain", "SCHEMA", field, "TAG")
         )
         command = "FT.CREATE", name, "PREFIX", 1, f"{area.prefix}doc-", *schema
         world.note(f"{area.name}: {command}")

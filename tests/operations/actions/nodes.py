@@ -125,7 +125,7 @@ def damage_file(world, random):
             data[at] ^= 1 << random.randrange(8)
             file.seek(at)
             file.write(data[at : at + 1])
-    except (FileNotFoundError, ValueError, IndexError):
+    except FileNotFoundError, ValueError, IndexError:
         raise Refused("the file was being replaced") from None
     world.note(f"byte {at} of {len(data)} in {path} is damaged")
     if random.random() < 0.3:

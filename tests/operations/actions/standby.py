@@ -25,6 +25,7 @@ class Standby:
         self.site.start()
         source = [*world.archive, "--primary"] * is_from_backup + [world.primary.url]
         words = "import", *source, "--url", self.site.url, "--follow", "--standby"
+        words += ("--unencrypted",) * world.is_encrypted
         world.note(str(words))
         self.follower = world.service("follower", words, ends=True)
         threading.Thread(target=self._read, name="reader", daemon=True).start()
@@ -130,7 +131,11 @@ def promote(world, random):
             world.note("all nodes of the primary are killed")
             for node in world.primary.founders:
                 node.service.restart()
-        if result := _finish(world, random, standby, "promote", *["--force"] * is_forced):
+        try:  # The primary stays, and may be in no state to be drained.
+            result = _finish(world, random, standby, "promote", "--allow-loss", *["--force"] * is_forced)
+        finally:
+            world.tool(random, "cutover", "--lift", world.primary.url)
+        if result:
             since_s = max(since_s, result["as_of_ms"] / 1000)
         world.check_copy(standby.site, since_s, time.time(), is_atomic=not is_forced)
         world.check_definitions(standby.site, since_s, time.time(), kind="library" if is_forced else "")

@@ -9,6 +9,8 @@ import hashlib
 import json
 from pathlib import Path
 
+import msgspec
+
 from comity.blocks.replicated.code import Code, Method
 
 try:
@@ -107,6 +109,20 @@ def parse(step, state):
     return getattr(Entries(state), kind)(*(each.encode() for each in words if "=" not in each), **options)
 
 
+def as_released(value):
+    """Drop the fields that have been appended to a copy's code since the last release, which skips them."""
+    if isinstance(value, Method):
+        return list(msgspec.structs.astuple(value)[:6])
+    if isinstance(value, Code):
+        return [value.origin, as_released(value.methods), value.fields]
+    if isinstance(value, msgspec.Struct):
+        parts = {name: as_released(getattr(value, name)) for name in value.__struct_fields__}
+        return msgspec.structs.replace(value, **parts)
+    if isinstance(value, dict):
+        return {key: as_released(each) for key, each in value.items()}
+    return [as_released(each) for each in value] if isinstance(value, list) else value
+
+
 def run(script):
     """Yield the lines of a script, with the actual output below each step."""
     state, stored = ledger.Ledger(position.Position()), hashlib.sha256()
@@ -125,7 +141,7 @@ def run(script):
                 if now != before[name]
             ]
             yield f"  {state.position.index}: {'; '.join(output) or 'no change'}\n"
-            stored.update(entries.encode([entry, state]))
+            stored.update(entries.encode(as_released([entry, state])))
             state = ledger.decoder.decode(entries.encode(state))  # A copy may start from any snapshot.
 
 

@@ -19,6 +19,7 @@ USED = {
     "comity.server:node": {},
     # The description of a release, in programs.py
     "comity:__version__": {},
+    "comity.formats:versions": {},
     "comity.formats.versions:SUPPORTED": {},
     "comity.formats.versions:SUPPORTED.newest": {},
     # The programs that reach a bucket, in probe.py and agent_program.py

@@ -18,14 +18,14 @@ FAILING_COMMANDS = (
     "AUTH nobody nothing",
 )
 COMMAND_LINES = (
-    "status --json --admin {admin}",
-    "keyspace list --json --node {redis}",
+    "status --json --url admin://{admin}",
+    "keyspace list --json --url {redis}",
     "explain --json --replication quorum",
     "check --json stale.jsonl",
     "check --json fresh.jsonl",
     "check --json missing.jsonl",
     "simulate --json --seeds 1 --seconds 1 --nodes 3 --jobs 1",
-    "bench --json --port {port} --requests 20 --clients 2",
+    "bench --json --url redis://{redis} --requests 20 --clients 2",
     "shards --json --url redis://{redis}",
     "config history --json --url redis://{redis}",
     "upgrade status --json --url redis://{redis}",
@@ -123,7 +123,7 @@ def _key_paths(value, prefix=""):
 def _json_keys(node, label, text):
     try:
         value = json.loads(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     for path in _key_paths(value):
         if not _VARYING_KEYS.search(path):
@@ -140,7 +140,7 @@ def _json_replies(node):
 def _command_lines(node):
     addresses = {"admin": f"127.0.0.1:{node.admin_port}", "redis": f"127.0.0.1:{node.redis_port}"}
     for line in COMMAND_LINES:
-        done = node.cli(line.format(port=node.redis_port, **addresses).split())
+        done = node.cli(line.format(**addresses).split())
         if "there is no command" not in done.stderr:
             yield f"exit code: comity {line} -> {done.returncode}"
             yield from _json_keys(node, f"comity {line.partition(' --json')[0]} --json", done.stdout)

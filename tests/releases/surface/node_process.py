@@ -11,7 +11,7 @@ from pathlib import Path
 
 import redis
 
-COMITY = (sys.executable, "-m", "comity.console.main")
+COMITY = (sys.executable, "-m", "comity")
 TIMEOUT_S = 60
 
 

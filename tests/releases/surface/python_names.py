@@ -12,23 +12,12 @@ from tests.releases.surface import signatures
 
 _MISSING = object()
 _IMPORT = re.compile(r"^[ \t>]*from (comity[\w.]*) import (\([^)]*\)|[^\n#]*)", re.MULTILINE)
+_PLAIN_IMPORT = re.compile(r"^[ \t>]*import (comity[\w.]*)", re.MULTILINE)
 _SPECIAL_METHODS = {
     f"__{name}__"
     for name in ("enter", "exit", "aenter", "aexit", "iter", "len", "getitem", "contains", "call")
 }
-ENTRY_POINTS = (
-    "comity.checkers:pytest_plugin",
-    "comity.console.main:main",
-    "comity.explorer.models:abd",
-    "comity.explorer.models:commit",
-    "comity.explorer.models:election",
-    "comity.explorer.models:synod",
-)
-"""Names that users reach through packaging metadata or the command line, without an import statement."""
-HEALTH_CHECK_NAMES = ("comity.ops.admin_http:ask", "comity.ops.login:login_in", "comity.ops.login:use")
-"""Names that the released deploy/healthy.py imports. Users may have copies of that script."""
-CONTRACT_MODULES = ("comity", "comity.protocols.engine.contract")
-"""Modules that are public even if no document imports from them."""
+PAGE = CHECKOUT / "docs" / "reference" / "public-interfaces.md"
 
 
 def find(path):
@@ -46,54 +35,38 @@ def find(path):
 def exists(path):
     try:
         find(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 
 
-def _imports(paths):
-    """`module:name` of what the files import, and of what they use of an imported plain module."""
-    for path in paths:
-        if path.suffix not in (".md", ".py") or path.name == "build.py":
-            continue
-        text = path.read_text()
-        for module, names in _IMPORT.findall(text):
-            for name in (part.split()[0] for part in names.strip("()").split(",") if part.strip()):
-                yield f"{module}:{name}"
-                found = find(f"{module}:{name}") if exists(f"{module}:{name}") else None
-                if inspect.ismodule(found) and not hasattr(found, "__path__"):
-                    used = (f"{module}:{name}.{each}" for each in re.findall(rf"\b{name}\.(\w+)", text))
-                    yield from filter(exists, used)
+def used_in(text):
+    """`module:name` of what a text imports, and of what it uses of an imported module."""
+    modules = {name: name for name in _PLAIN_IMPORT.findall(text)}
+    for module, names in _IMPORT.findall(text):
+        for words in filter(None, map(str.split, names.strip("()").split(","))):
+            path = f"{module}:{words[0]}"
+            if exists(path) and hasattr(find(path), "__path__"):
+                modules[words[-1]] = find(path).__name__
+                continue
+            yield path
+            if exists(path) and inspect.ismodule(find(path)):
+                yield from filter(exists, (f"{path}.{each}" for each in _attributes(words[-1], text)))
+    for name, module in modules.items():
+        paths = filter(exists, (f"{module}:{each}" for each in _attributes(name, text)))
+        yield from (path for path in paths if not inspect.ismodule(find(path)))
 
 
-def _exports(module_name):
-    """The module's `__all__`, or else the classes, functions and constants that it defines."""
-    module = importlib.import_module(module_name)
-    if hasattr(module, "__all__"):
-        return module.__all__
-    source = inspect.getsource(module)
-    return [
-        name
-        for name, value in vars(module).items()
-        if not name.startswith("_")
-        and (
-            (value.__module__, value.__name__) == (module_name, name)  # Aliases are listed separately.
-            if inspect.isclass(value) or inspect.isfunction(value)
-            else name.isupper() and re.search(rf"^{name}\b", source, re.MULTILINE)
-        )
-    ]
+def _attributes(name, text):
+    return re.findall(rf"(?<![\w.]){re.escape(name)}\.(\w+)", text)
 
 
-def public_paths():
-    """`module:name` of every public name in this checkout."""
-    documents = [CHECKOUT / "README.md", *CHECKOUT.glob("src/**/skeletons/*")]
-    documents += [*(CHECKOUT / "docs").rglob("*"), *(CHECKOUT / "examples").rglob("*")]
-    paths = set(_imports(documents))
-    modules = {path.partition(":")[0] for path in paths}
-    modules |= {name for name in CONTRACT_MODULES if exists(f"{name}:__name__")}
-    paths |= {f"{module}:{name}" for module in modules for name in _exports(module)}
-    paths |= {*_imports((CHECKOUT / "deploy").rglob("*.py")), *HEALTH_CHECK_NAMES}
-    return sorted({*paths, *filter(exists, ENTRY_POINTS)})
+def taught():
+    """`module:name` -> a file that uses it, for the manual, the examples and the skeletons."""
+    files = [CHECKOUT / "README.md", *CHECKOUT.glob("src/**/skeletons/*")]
+    files += [*(CHECKOUT / "docs").rglob("*"), *(CHECKOUT / "examples").rglob("*")]
+    files = [each for each in files if each.suffix in (".md", ".py")]
+    return {path: str(each.relative_to(CHECKOUT)) for each in files for path in used_in(each.read_text())}
 
 
 def listed_in(page):
@@ -130,7 +103,7 @@ def _describe(thing):
 
 
 def record():
-    things = {path: find(path) for path in public_paths()}
+    things = {path: find(path) for path in sorted(listed_in(PAGE.read_text()))}
     recorded = {path: _describe(thing) for path, thing in things.items()}
     for path, thing in things.items():
         if inspect.isclass(thing) and issubclass(thing, BaseException):

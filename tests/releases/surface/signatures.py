@@ -16,7 +16,7 @@ def record(function):
     """For example `/self key ttl= :nx= **options`: `/` positional only, `:` keyword only, `=` optional."""
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return " ".join(_MARKS[p.kind] + p.name + ("" if p.default is p.empty else "=") for p in parameters)
 

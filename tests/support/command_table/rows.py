@@ -16,15 +16,20 @@ from comity.ops.login import Login
 
 WITHOUT_CLUSTER = {
     "These start their own nodes, or signal local processes": "up, down, kill, serve, chaos, tour, demo",
-    "These use only files": "init, logout, recover, certs, encryption-keys, audit, charter create, "
-    "charter amend, check, manual, new",
+    "These use only files": "init, logout, recover, certs issue, certs renew, certs list, "
+    "encryption-keys, audit, charter amend, check, manual, new",
     "These use only a simulation": "simulate, explore, workbench, lab, grade",
     "This asks only a backend": "keyspace stored",
 }
 ELSEWHERE = {
+    "It needs no answer, and `test_charter_upgrade.py` has it": "charter create",
+    "It needs the rows of an old release, so `test_backend_upgrade.py` has it": "upgrade backend",
+    "It fails over like the client, so `integration/etcd/test_failover.py` has it": "etcd",
+    "It needs a CA, so `test_certificate_logins.py` has this": "certs revoke",
     "The tests of `deploy` give it bad hosts in virtual time": "deploy",
     "A charter needs four replicas, so `test_byzantine.py` has these": "charter apply, charter upgrade, "
     "charter show",
+    "These need an upgrade under way, so `test_rolling_upgrade.py` has them": "upgrade hold, upgrade resume",
 }
 """Commands that contact a cluster, but have no row. The name of a group stands for all its commands."""
 
@@ -62,7 +67,12 @@ def ping_as(scene, user, password):
 
 @row("status, top")
 def status(scene):
-    assert "degraded: 2 of 3 nodes ready" in scene.advises("status").stdout
+    def counts_two():  # A stall of either remaining node costs the majority for a moment.
+        shown = scene.advises("status").stdout
+        assert "degraded: 2 of 3 nodes ready" in shown, shown
+        return True
+
+    until("the verdict", counts_two, PATIENCE_S, retry_on=AssertionError, pause_s=0.5)
     shown = scene.works("top", "--once", "--every", "0.2")
     assert "orders" in shown, shown
 
@@ -141,7 +151,9 @@ def history_of_settings(scene):
 
 @row("user add, user password, user list, user remove")
 def users(scene):
-    scene.works_or_advises("user", "add", "analyst", "+@connection", typed="the-first-long-password\n")
+    scene.works_or_advises(
+        "user", "add", "analyst", "+@connection", "--keep-default", typed="the-first-long-password\n"
+    )
     assert ping_as(scene, "analyst", "the-first-long-password")
     scene.works_or_advises("user", "password", "analyst", typed="the-second-long-password\n")
     assert ping_as(scene, "analyst", "the-second-long-password")
@@ -175,8 +187,10 @@ def commands(scene):
     assert "paid" in scene.works("cli", typed="GET orders:1\n")
     scene.works("trace", "SET", "city", "Lisbon")
     assert scene.call("GET", "city") == b"Lisbon"
+    scene.call("SET", "bench:00000000", "mine")
     scene.works("bench", "--tests", "set", "--clients", 1, "--requests", 20, "--keys", 1)
-    assert scene.call("KEYS", "bench:*")
+    assert scene.call("KEYS", "bench:*") == [b"bench:00000000"]
+    assert scene.call("GET", "bench:00000000") == b"mine"
 
 
 @row("probe")
@@ -228,7 +242,7 @@ def copies(scene):
         scene.works("export", "dump.rdb")
         scene.works("import", "dump.rdb", "--url", url, "--match", "order")
         assert call(other, "GET", "order") == b"paid"
-        scene.works("import", scene.url, "--url", url, "--match", "orders:*")
+        scene.works("import", scene.url, "--url", url, "--match", "orders:*", "--without-passwords")
         assert call(other, "GET", "orders:1") == b"paid"
         call(other, "SET", "imported", "yes")
         assert "imported" in scene.run("diff", scene.url, url, "--match", "imported").stdout
@@ -240,7 +254,7 @@ def copies(scene):
 def backup(scene):
     place = (scene.directory / "backup").as_uri()
     try:
-        scene.works("backup", "start", place)
+        scene.works("backup", "start", place, "--skip-external")
         until(
             "a recovery point", lambda: not scene.run("backup", "status").returncode, PATIENCE_S, pause_s=0.5
         )
@@ -250,7 +264,7 @@ def backup(scene):
     finally:
         scene.works("backup", "stop")
     place += "-2"
-    with scene.running("backup", "run", place):
+    with scene.running("backup", "run", place, "--skip-external"):
         until(
             "a recovery point",
             lambda: not scene.run("backup", "status", place).returncode,
@@ -294,7 +308,7 @@ def isolate(scene):
 @row("cutover", stage=2)
 def cutover(scene):
     with other_cluster(scene) as (other, url):
-        with scene.running("import", scene.url, "--url", url, "--follow") as follower:
+        with scene.running("import", scene.url, "--url", url, "--follow", "--without-passwords") as follower:
             _await_follower(scene, follower, url)
             if scene.works_or_advises("cutover", "--url", url) is None:
                 scene.works("cutover", "--url", url, "--writers-stopped")

@@ -3,13 +3,15 @@
 import itertools
 import math
 from contextlib import contextmanager
+from copy import deepcopy
 from types import ModuleType
 
+from tests.support.format_1_objects import copy_of
 from tests.support.lives.oracle import Oracle, Write, contents, entries
 from tests.support.lives.program import KINDS, RECORDS
 
 from comity import NotDoneError, UnknownOutcomeError
-from comity.blocks import CopyStoppedError, ReplicatedObject
+from comity.blocks import CopyStoppedError
 
 SLOTS = (0, 1, 2)
 SILENCE_S = 15
@@ -27,7 +29,7 @@ class Process:
         self.module["machine"].strike = self._strike
         self.is_struck = False
         """Whether it has run a call that no copy survives."""
-        self.may_stop = bool(release.fault)
+        self.may_stop = bool(release.fault) or release.balance != "balance"
         self.interruptions = 0
         self.counts_until_s = math.inf
         """Until when the others may take it for a live copy."""
@@ -38,7 +40,7 @@ class Process:
             exec(release.bottom(), self.module)
         if renamed := {kind: self.type(kind) for kind in KINDS if kind in release.renamed}:
             options["types"] = renamed
-        self.copy = ReplicatedObject(self.type("Account"), client, "account", timeout_s=TIMEOUT_S, **options)
+        self.copy = copy_of(self.type("Account"), client, "account", timeout_s=TIMEOUT_S, **options)
         self._deliver, self.copy._driver._resume = self.copy._driver._resume, self._hold_or_deliver
         if import_s:
             client.cluster.run(import_s)
@@ -262,11 +264,11 @@ class Fleet:
         self.oracle.saw(history, earlier)
         if method != "audit":
             assert entries(history)[-1][0] == number, f"call {number} got the result of another"
-        elif not (release.fault == "wrong state" and release.stock):  # That shows only at a checkpoint.
+        else:
             _, balance, records, stock = result
             self.oracle.audit(history, balance, records)
             assert stock == release.stock
             for kind, record in records.items():
-                assert type(record) is process.type(kind)
+                assert type(deepcopy(record)) is process.type(kind)  # A fetched one reports changes.
                 if kind in RECORDS and kind in release.grown:
                     assert hasattr(record, "note"), f"{kind} lacks its new field"

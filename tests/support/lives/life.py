@@ -189,6 +189,15 @@ class Life:
         renamed = self.rng.sample((*KINDS, "Account"), 4)
         self._deploy(replace(self.release, renamed=self.release.renamed.union(renamed)))
 
+    def rename_field(self):
+        """The release would start the balance at 0 again, so it must serve nothing."""
+        fleet = self.fleet
+        fleet.call_everywhere("deposit")
+        self._stop_all(self.rng.choice(("close", "abort")))
+        self._start_all(replace(self.release, balance="funds"))
+        self._stop_all(self.rng.choice(("close", "abort")))
+        self._start_all(self.release)
+
     def change_rule(self):
         fleet, new = self.fleet, replace(self.release, fee=self.release.fee + 1)
         way = self.rng.choice(("all at once", "without deposits", "with deposits"))
@@ -275,18 +284,23 @@ class Life:
     def faulty_everywhere(self):
         """No correct copy is left to outvote the faulty release. Only the log can expose it."""
         fleet = self.fleet
-        fault = "raises" if self.release.stock else self.rng.choice(list(FAULTS))
+        fault = self.rng.choice(list(FAULTS))
         fleet.call_everywhere("deposit")
         if fault == "raises":
             fleet.load(1)
         self._stop_all(self.rng.choice(("close", "abort", "abort")))
         if fault != "raises":  # A new deposit would simply follow the new rule.
             fleet.fees = set()
-        self._start_all(replace(self.release, fault=fault))
+        faulty = replace(self.release, fault=fault)
+        self._start_all(faulty)
         fleet.load(3)
         fleet.settle()
         self.cluster.run(self.rng.choice((0.1, 4)))
-        self._stop_all(self.rng.choice(("close", "abort")))
+        self._stop_all(ending := self.rng.choice(("close", "abort")))
+        if ending == "abort" and self.release.stock:  # Only that code can repeat its calls, if it made any.
+            fleet.start(0, faulty)
+            fleet.call(0, "audit").exception()
+            fleet.stop(0, "close")
         fleet.fees = {self.release.fee}
         self._start_all(self.release)
 

@@ -64,7 +64,7 @@ class Account:
 
     def tag(self, number):
         self.tags ^= {{number % 7 * 64}}  # They collide, so a restored set has another order.
-        return self._book(number, 0), list(self.tags)
+        return self._book(number, 0), {order}(self.tags)
 
     def stumble(self, number):
         raise OverflowError(self._book(number, 0))
@@ -99,6 +99,8 @@ class Release:
     grown: frozenset = frozenset()
     """What has gained a field or the like: some of `KINDS`, "Account", and the method "subscribe"."""
     renamed: frozenset = frozenset()
+    balance: str = "balance"
+    """The name of that field."""
     edition: int = 0
     """Changes only the code of `overreach`, so that the copies vote on its calls."""
 
@@ -116,9 +118,11 @@ class Release:
             attribute="note = ''" if "Account" in self.grown else "",
             parameter=", note=''" if "subscribe" in self.grown else "",
             stock=self.stock,
+            order="sorted" if self.stock else "list",  # Only a digest of the state excuses another result.
             edition=self.edition,
             deposit=deposit.format(fee=self.fee),
         ).replace("Account", self.name_of("Account"))
+        account = account.replace("self.balance", f"self.{self.balance}")
         renamed = [self._record(kind) for kind in KINDS if kind in self.renamed]
         return "\n".join([account, *map(_BONUS.format, range(self.bonuses)), *renamed])
 

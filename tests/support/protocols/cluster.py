@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from comity.replica import NEVER, Codec, CoreContext, Effects, Member, Members, Outcome, SeededRng, View
 
@@ -19,7 +19,6 @@ MS = 1_000_000
 SECOND = 1000 * MS
 EPOCH_MS = 1_700_000_000_000
 MILLION = 1_000_000
-C = TypeVar("C")
 
 
 @dataclass
@@ -57,7 +56,7 @@ class Node:
     waiting: dict[int, Callable[[Outcome], None]] = field(default_factory=dict)
 
 
-class Cluster(Generic[C]):
+class Cluster[C]:
     """One replication group. `latest` is the newest view issued by the metadata group."""
 
     codec: ClassVar[Codec]

@@ -297,4 +297,4 @@ class Cluster(cluster.Cluster[C]):
     def verify(self) -> None:
         """Assert that the client history is linearizable."""
         report = check_history(self.recorder.history(), "register")
-        assert report.valid, report.verdicts[0].explanation
+        assert not report.verdicts, report.explanation

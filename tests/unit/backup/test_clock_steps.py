@@ -19,7 +19,6 @@ from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE
 from comity.backup.inventory import take_inventory
 from comity.backup.run_writer import RunWriter
-from comity.formats.versions import FIRST, SUPPORTED, Formats
 from comity.node.runtime.messages.backup import Greeting, Progress
 from comity.ops import backup_common
 from comity.ops.backup_common import recovery_point_before
@@ -38,7 +37,7 @@ class Life(Site):
     def __init__(self, path, seed):
         self.draw, self.has_old_nodes, self.host_error_ms = Random(seed), seed % 2 == 1, 0
         self.key = b"log"
-        super().__init__(path, formats=Formats(FIRST, 14) if self.has_old_nodes else SUPPORTED)
+        super().__init__(path)
         if self.has_old_nodes:  # The writes then leave the metadata log as it is.
             self.backup.do("KEYSPACE", "CREATE", "k")
             self.backup.cluster.run(500)

@@ -3,11 +3,11 @@
 import pytest
 from tests.conformance.deployment import Client
 from tests.support.backup_setup import directory_of, start_backup
+from tests.support.cli_output import output_of
 
 import comity
 from comity.cli import recover
 from comity.cli.backup import verify
-from comity.cli.restore import restore
 from comity.ops.restore import recovery
 
 DATABASES = (0, 1, 2, 3)
@@ -41,7 +41,7 @@ def test_restored_cluster_has_every_database_under_its_swapped_number(tmp_path):
     for name, data in backup.shelf.objects.items():
         (tmp_path / "backup" / name).write_bytes(data)
     verify(str(tmp_path / "backup"))
-    restore(str(tmp_path / "backup"), data=tmp_path / "new")
+    output_of("restore", tmp_path / "backup", "--data", tmp_path / "new")
     assert contents(tmp_path / "new" / "node-1") == [[0, 0], [2, 2], [1, 1], [3, 3]]
 
 
@@ -66,6 +66,6 @@ def test_restore_follows_a_swap_of_database_zero(tmp_path):
     (tmp_path / "backup").mkdir()
     for name, data in backup.shelf.objects.items():
         (tmp_path / "backup" / name).write_bytes(data)
-    restore(str(tmp_path / "backup"), data=tmp_path / "new")
+    output_of("restore", tmp_path / "backup", "--data", tmp_path / "new")
     with comity.open(str(tmp_path / "new" / "node-1")) as store:
         assert [store.redis(db=n).mget("a", "default:a") for n in (0, 1)] == [[b"1", b"1"], [b"0", b"0"]]

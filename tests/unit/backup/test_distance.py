@@ -16,7 +16,6 @@ from tests.support.replies import parse_replies
 
 from comity.backup.format import WHOLE, Chunk
 from comity.backup.replay import read_restore_point
-from comity.formats.versions import SUPPORTED, WITH_DISTANT_BACKUPS, Formats
 from comity.node import NodeLimits
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.runtime.messages.backup import MAX_HOLD_MS, BarrierPlan, ContinueSnapshot, JoinBarrier
@@ -219,9 +218,9 @@ def test_log_is_fetched_faster_than_one_small_reply_per_round_trip() -> None:
 
 
 @pytest.mark.slow
-def test_distant_backup_works_before_the_upgrade_is_finalized() -> None:
-    older = Formats(SUPPORTED.oldest, WITH_DISTANT_BACKUPS - 1)
-    backup = start(("KEYSPACE", "CREATE", "k"), ("SET", "k:a", 1), large_values(20), formats=older)
+def test_distant_backup_pauses_the_nodes_itself_if_they_cannot_reach_each_other(monkeypatch) -> None:
+    monkeypatch.setattr("comity.backup.barrier._connected", lambda _: {})
+    backup = start(("KEYSPACE", "CREATE", "k"), ("SET", "k:a", 1), large_values(20))
     assert len(image_contents(backup.image(backup.moment()))) == 21
     assert backup.cluster.longest_pause_ms <= 51
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from queue import SimpleQueue
+
 import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
@@ -9,7 +11,8 @@ from tests.support.backup_setup import start_backup
 from comity.backup.errors import BackupError
 from comity.node.commands.backup.handlers import MAX_EXPORTS
 from comity.node.runtime.messages.backup import EXPORT_RUN, GetCatalogue, Progress, encode
-from comity.ops.export import rdb_file, snapshot
+from comity.node.runtime.messages.export import Continue, ExportSpec, Output
+from comity.ops.export import node_process, rdb_file, snapshot
 from comity.ops.export.rdb_file import RdbFile
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
@@ -115,11 +118,31 @@ def test_file_follows_swapped_databases_and_keeps_keys_of_dropped_keyspaces(back
     assert second == record(b"b", b"v") + b"\xff"
 
 
-def test_keyspace_in_an_external_backend_is_named_in_a_warning(backup, tmp_path):
+def test_keyspace_in_an_external_backend_fails_the_export_unless_it_is_skipped(backup, tmp_path):
     backup.do("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", "simulated://engine")
     backup.cluster.run(500)
     with snapshot.take_snapshot(backup, ["1"], tmp_path, lambda: None) as taken:
-        assert snapshot.external_keyspaces_warning(taken.image).endswith("not exported: far")
+        with pytest.raises(BackupError, match=r"not exported: far.* --skip-external$"):
+            snapshot.require_complete(taken, ["--partial"])
+        snapshot.require_complete(taken, ["--skip-external"])
+        with pytest.raises(BackupError, match=r"node 3 is away.* --partial$"):
+            snapshot.require_complete(taken._replace(warning="node 3 is away"), ["--skip-external"])
+
+
+@pytest.mark.parametrize(("to_file", "functions_only"), [(True, False), (False, False), (False, True)])
+def test_save_and_sync_write_nothing_if_keys_would_be_missing(
+    backup, tmp_path, monkeypatch, to_file, functions_only
+):
+    backup.do("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", "simulated://engine")
+    backup.cluster.run(500)
+    monkeypatch.setattr(node_process, "RelayedNodes", lambda *_: backup)
+    inbox, sent = SimpleQueue(), []
+    inbox.put(ExportSpec(1, "valkey", str(tmp_path), to_file, functions_only=functions_only))
+    inbox.put(Continue())
+    outcome = node_process.run_export(sent.append, inbox)
+    assert ("--skip-external" in outcome.error) != functions_only
+    assert any(isinstance(each, Output) for each in sent) == functions_only
+    assert not any(tmp_path.iterdir())
 
 
 def warnings_by_flavor(backup, directory):

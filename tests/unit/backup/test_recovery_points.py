@@ -9,6 +9,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_setup import start_backup
@@ -18,14 +19,15 @@ from tests.support.replies import parse_replies
 
 from comity.backup import barrier, capture
 from comity.backup.archive import expired_packs, restorable_spans
-from comity.backup.errors import DamageError
+from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
 from comity.backup.replay import read_restore_point
-from comity.formats.versions import SUPPORTED, WITH_DISTANT_BACKUPS, Formats
+from comity.formats.versions import FLOOR
 from comity.node import NodeLimits, Turn
 from comity.node.runtime.messages.backup import (
     Fetch,
+    Greeting,
     JoinBarrier,
     PauseWrites,
     ReadSnapshot,
@@ -139,8 +141,9 @@ def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
 
 
 @pytest.mark.slow
-def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point() -> None:
-    backup = start_backup(formats=Formats(SUPPORTED.oldest, WITH_DISTANT_BACKUPS - 1))
+def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point(monkeypatch) -> None:
+    monkeypatch.setattr("comity.backup.barrier._connected", lambda _: {})  # The backup pauses each node.
+    backup = start_backup()
     cluster = backup.cluster
     for node in cluster.hosts:
         backup.do("KEYSPACE", "CREATE", f"n{node}", "REPLICAS", 1, "NODES", node)
@@ -438,3 +441,28 @@ def test_stopped_backup_exits_although_the_cluster_is_unreachable() -> None:
     backup.unreached = {1, 2, 3}
     backup.once()
     assert backup.taker.run_cancelled
+
+
+@pytest.mark.parametrize("old_nodes", [{1}, {1, 2, 3}])
+def test_nodes_below_the_floor_are_not_copied(old_nodes, monkeypatch) -> None:
+    backup = start_backup()
+    nodes = backup.taker.nodes
+    decode = nodes._decode
+
+    def as_sent(data, kind):
+        reply = decode(data, kind)
+        is_old = kind is Greeting and reply.node in old_nodes
+        return msgspec.structs.replace(reply, format=FLOOR - 1) if is_old else reply
+
+    backup.moment()
+    monkeypatch.setattr(nodes, "_decode", as_sent)
+    if len(old_nodes) == 3:
+        with pytest.raises(BackupError, match=f"has format {FLOOR - 1}.*nothing was copied"):
+            backup.taker.capture()
+    else:
+        assert {each.node for each in backup.taker.poll_nodes().values()} == {2, 3}
+
+
+def test_greeting_without_a_format_is_below_the_floor() -> None:
+    sent = msgspec.msgpack.encode((1, 1, "run", 1, {}, None))
+    assert msgspec.msgpack.decode(sent, type=Greeting).format < FLOOR

@@ -10,7 +10,6 @@ from tests.support.backed_up_events import KEYS, backed_up, before, contents
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
-from comity.formats.versions import Formats
 from comity.keyspaces.destructive_events import find_number
 from comity.node.dispatch.flushes.destructive import _Recording
 from comity.node.dispatch.flushes.repeated import RepeatedFlushes
@@ -156,11 +155,3 @@ def test_new_index_counts_as_a_write():
     commands = ["FT.CREATE i SCHEMA t TAG", "FLUSHALL", "FLUSHALL"] * 2
     assert Client(cluster).pipeline(*commands) == [OK] * 6
     assert [each.number for each in cluster.events()] == [1, 3]
-
-
-def test_flushes_stay_apart_until_the_upgrade_is_finalized():
-    cluster = started(1, RecordingCluster, formats=Formats(1, 12))
-    client = Client(cluster)
-    assert client.pipeline("FLUSHALL", "FLUSHALL") == [OK, OK]
-    assert len(cluster.events()) == 2
-    assert b'"flush"' not in client("COMITY.DESTRUCTIVE")

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from tests.support.alone import alone
 from tests.support.backed_up_events import KEYS, before, contents, fill
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_timeline import DEFAULT_PLAN
@@ -17,12 +18,11 @@ from tests.support.recording_cluster import RecordingCluster
 from comity.backup import before_event, capture, housekeeping, resume
 from comity.backup.archive import Archive
 from comity.backup.errors import DamageError, OutageError
-from comity.backup.format import DATA, WHOLE, Pack
+from comity.backup.format import DATA, WHOLE
 from comity.backup.log_copy import LogCopy
 from comity.backup.point_order import newest_recovery_point
 from comity.backup.service import Service
 from comity.backup.spool import Spool
-from comity.formats.versions import FIRST, Formats
 from comity.node.commands.backup import fetch as backup_fetch
 from comity.node.runtime.messages.backup import SESSION_ID_SETTING, Fetch, Progress, ReadSnapshot
 from comity.replica import NEVER
@@ -335,6 +335,7 @@ def test_undo_does_not_join_two_histories(tmp_path):
     assert contents(before(site.backup), "default") == expected
 
 
+@alone
 def test_undo_does_not_hold_the_entries_of_an_absence_in_memory(tmp_path, monkeypatch):
     monkeypatch.setattr("comity.node.commands.backup.session.MAX_REPLY_BYTES", 1)
     site, value = Site(tmp_path), "v" * 20_000
@@ -570,12 +571,12 @@ def test_corrupt_segment_of_a_large_backup_is_replaced_after_a_restart(tmp_path,
     assert site.point().run == "run01"
 
 
-def test_run_is_not_continued_before_the_upgrade_is_finalized(tmp_path):
-    site = Site(tmp_path, formats=Formats(FIRST, 12))
+def test_run_of_an_older_format_is_not_continued(tmp_path, monkeypatch):
+    site = Site(tmp_path)
     site.write()
-    pack = site.backup.archive.read_pack(site.point())
-    assert pack == Pack(12, pack.pieces, pack.moment, min_position=1)
-    assert not pack.moment.groups[0].checksum
+    archive = type(site.backup.archive)
+    read_pack = archive.read_pack
+    monkeypatch.setattr(archive, "read_pack", lambda *args: replace(read_pack(*args), format=12))
     site.start()
     assert site.point().run == "run02"
 

@@ -13,7 +13,6 @@ from comity.placement.balancers import BALANCERS
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("calls_overlap", [False, True])
 @pytest.mark.parametrize("algorithm", BALANCERS)
-@pytest.mark.filterwarnings("ignore:.* ignores the key")
 def test_calls_follow_the_weights(algorithm, calls_overlap):
     balancer = LoadBalancer(["a", "b", "c", "d"], algorithm=algorithm, weights=[5, 2, 1, 0], seed=1)
     with ExitStack() as calls:
@@ -22,7 +21,9 @@ def test_calls_follow_the_weights(algorithm, calls_overlap):
             if calls_overlap
             else balancer.next_server
         )
-        chosen = Counter(choose(f"key:{number}") for number in range(800))
+        chosen = Counter(
+            choose(f"key:{n}" if algorithm == "consistent-hashing" else None) for n in range(800)
+        )
     assert chosen == pytest.approx({"a": 500, "b": 200, "c": 100}, rel=0.25)
 
 

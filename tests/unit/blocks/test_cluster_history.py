@@ -110,7 +110,7 @@ def test_stale_read_is_caught_unless_its_key_has_no_history():
     leader = cluster.leader()
     cluster.partition(follower := leader % 3 + 1)
     cluster.execute(leader, "SET", "key", 1)
-    assert check_history(cluster.history("key")).valid
+    assert check_history(cluster.history("key")).status == "untested"
     assert cluster.client(follower, consistency="eventual").execute("GET", "key") is None
     assert check_history(cluster.history("key")).status == "violation"
     for keys in ((), ("list",)):

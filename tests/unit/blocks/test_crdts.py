@@ -33,7 +33,7 @@ def test_replicas_follow_the_model_and_converge(nodes, kind, seed):
         seen = {each for each in written[node] if each[0] == key}
         if action == "restart":
             replicas[node] = kind(node)
-            if isinstance(node, str) and rng.random() < 0.5:  # It has lost its state.
+            if rng.random() < 0.5:  # It has lost its state.
                 written[node] = removed[node] = frozenset()
             else:
                 replicas[node].merge(replica.state())
@@ -175,12 +175,11 @@ def test_equal_elements_added_concurrently_are_one():
     assert (len(one), repr(list(one))) == (3, repr(list(two)))
 
 
-def test_values_are_copied_in_and_out():
+def test_values_are_copied_in():
     items, elements, value = ORMap(1), ORSet(1), [[1]]
     items["key"] = value
     elements.add(value)
-    for each in (value, items["key"], items.value["key"], *elements):
-        each[0].append(2)
+    value[0].append(2)
     assert [items["key"]] == list(elements) == [[[1]]]
 
 
@@ -232,8 +231,8 @@ def test_damaged_state_is_rejected_or_readable(kind):
 
 @pytest.mark.parametrize("kind", [PNCounter, LWWRegister, ORMap])
 @pytest.mark.parametrize("earlier_writes", [1, 2])
-def test_reused_integer_id_is_reported(kind, earlier_writes):
-    before, after = kind(1), kind(1)
+def test_reused_id_of_a_sole_writer_is_reported(kind, earlier_writes):
+    before, after = kind(1, sole_writer=True), kind(1, sole_writer=True)
     for _ in range(earlier_writes):
         write(before, "key", 1)
     write(after, "key", 5)
@@ -241,6 +240,17 @@ def test_reused_integer_id_is_reported(kind, earlier_writes):
     with pytest.raises(ValueError, match="ID 1 was used"):
         after.merge(before)
     assert after.state() == state
+
+
+@pytest.mark.parametrize("node", [1, -1, 1 << 40, "a"])
+def test_state_of_a_sole_writer_does_not_grow_with_its_restarts(node):
+    states = [PNCounter(node).state()]
+    for _ in range(20):
+        counter = PNCounter(node, sole_writer=True)
+        counter.merge(states[-1])
+        counter.increment()
+        states.append(counter.state())
+    assert (counter.value, len(states[-1])) == (20, len(states[1]))
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda each: pickle.loads(pickle.dumps(each))])

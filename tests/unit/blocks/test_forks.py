@@ -19,7 +19,7 @@ from comity import blocks
 from comity.server.forked_rocksdb import IMPORTERS
 from comity.system.forks import keep_from_children
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("error::RuntimeWarning")]
+pytestmark = pytest.mark.slow
 
 
 def in_child(work):
@@ -39,12 +39,13 @@ def in_child(work):
         return pickle.load(pipe)
 
 
-def test_increments_of_every_process_count_in_an_inherited_crdt():
+@pytest.mark.parametrize("node", ["web", 1])
+def test_increments_of_every_process_count_in_an_inherited_crdt(node):
     def increment():
         counter.increment()
         return counter.state()
 
-    counter = blocks.PNCounter("web")
+    counter = blocks.PNCounter(node)
     for state in [increment(), in_child(increment), in_child(increment), increment()]:
         counter.merge(state)
     assert counter.value == 4
@@ -60,16 +61,23 @@ def test_child_merges_what_the_parent_wrote_after_the_fork():
 @pytest.mark.parametrize(
     "new_call",
     [
-        lambda: blocks.PNCounter(1).increment,
         lambda: blocks.LamportClock("a").stamp,
         lambda: blocks.VectorClock("a").increment,
-        lambda: blocks.PaxosProposer(1, [1]).prepare,
+        lambda: blocks.PaxosProposer(1, [1], state=None, save=len).prepare,
     ],
 )
-def test_node_id_warns_only_if_it_is_inherited(new_call):
+def test_node_id_is_rejected_only_if_it_is_inherited(new_call):
     call = new_call()
-    assert "inherited in a fork" in str(in_child(call))
+    assert isinstance(error := in_child(call), RuntimeError)
+    assert "inherited in a fork" in str(error)
     assert in_child(lambda: new_call()()) == call()  # noqa: PLW0108
+
+
+def test_child_cannot_use_a_service_whose_revocations_are_in_the_parent():
+    auth = blocks.AuthService()
+    token = auth.issue_token("ada")
+    for call in (auth.validate_token, auth.revoke_token):
+        assert "pass a key" in str(in_child(lambda call=call: call(token)))
 
 
 def test_lock_that_a_thread_of_the_parent_holds_is_free():
@@ -120,14 +128,14 @@ def test_child_does_not_end_the_transaction_of_its_parent(tmp_path):
     assert transaction.outcome == "committed"
 
 
-def test_participant_reconnects_if_it_can_and_warns_otherwise():
+def test_participant_reconnects_if_it_can_and_fails_otherwise():
     def connect():
         steps = ("begin", "prepare", "commit", "rollback", "recover")
         return Mock(["xid", *(f"tpc_{step}" for step in steps)], process=os.getpid())
 
     reconnecting, fixed = blocks.DatabaseParticipant(connect), blocks.DatabaseParticipant(connect())
     assert in_child(lambda: reconnecting.get_connection().process == os.getpid()) is True
-    assert isinstance(in_child(lambda: fixed.begin("id")), RuntimeWarning)
+    assert isinstance(in_child(lambda: fixed.begin("id")), RuntimeError)
 
 
 def test_child_keeps_a_descriptor_whose_number_was_reused():

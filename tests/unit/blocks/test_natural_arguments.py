@@ -1,4 +1,4 @@
-"""What people naturally pass works, or is rejected at once. What a release misread only warns."""
+"""What people naturally pass works, or is rejected at once."""
 
 import json
 import math
@@ -36,9 +36,9 @@ def owners(partitioner):
 
 
 def decide(node):
-    proposer, acceptor = b.PaxosProposer(node, [node]), b.PaxosAcceptor(node)
+    proposer, acceptor = b.PaxosProposer(node, [node]), b.PaxosAcceptor(node, state=None, save=None)
     proposer.receive(sent(acceptor.receive(sent(proposer.prepare()))))
-    restarted = b.PaxosAcceptor(node, state=sent(acceptor.state()))
+    restarted = b.PaxosAcceptor(node, state=sent(acceptor.state()), save=None)
     return b.PaxosLearner([node]).receive(sent(restarted.receive(sent(proposer.accept("v")))))
 
 
@@ -122,7 +122,7 @@ TAKES_COLLECTION = {
     "boundaries": lambda x: b.RangePartitioner([1, 2, 3], x).boundaries,
     "moves": lambda x: b.RangePartitioner([1], []).add_node(2, "a").moves(x),
     "replicas": b.QuorumSystem,
-    "responses": b.QuorumSystem(3).has_write_quorum,
+    "responses": b.QuorumSystem(["a", "b", "c"]).has_write_quorum,
     "members": lambda x: b.SwimDetector("a", x).members,
     "acceptors": lambda x: b.PaxosLearner(x).decided,
     "servers": lambda x: b.LoadBalancer(x).servers,
@@ -161,17 +161,16 @@ def test_generator_works_like_a_list(name):
     assert TAKES_COLLECTION[name](each for each in "ab") == TAKES_COLLECTION[name](["a", "b"])
 
 
-@pytest.mark.parametrize("name", sorted(TAKES_COLLECTION.keys() - {"boundaries", "moves"}))
-def test_single_address_still_counts_as_two_nodes_and_warns(name):
-    with pytest.warns(UserWarning, match="counts as two nodes"):
-        result = TAKES_COLLECTION[name](ADDRESS)
-    assert result == TAKES_COLLECTION[name](list(ADDRESS))
+@pytest.mark.parametrize("name", sorted(TAKES_COLLECTION.keys() - {"boundaries", "moves", "responses"}))
+def test_single_address_in_place_of_a_collection_is_rejected(name):
+    with pytest.raises(TypeError, match="for one address"):
+        TAKES_COLLECTION[name](ADDRESS)
 
 
 @pytest.mark.parametrize("name", ["consistent", "hash", "range"])
-def test_partitioner_warns_of_weights_in_place_of_ports(name):
-    with pytest.warns(UserWarning, match="not a weight"):
-        assert TAKES_COLLECTION[name](iter(WEIGHTS.items())) == tuple(WEIGHTS.items())
+def test_partitioner_rejects_weights_in_place_of_ports(name):
+    with pytest.raises(TypeError, match="a port or a weight"):
+        TAKES_COLLECTION[name](iter(WEIGHTS.items()))
 
 
 @pytest.mark.slow
@@ -204,6 +203,15 @@ WORKS = {
     "weights from the servers": (lambda: b.RoundRobinLB(WEIGHTS, weights=dict(WEIGHTS)).next_server(), "a"),
     "one low port": (lambda: b.RoundRobinLB([("a", 25), ("b", 25)]).next_server(), ("a", 25)),
     "generated servers": (lambda: b.LoadBalancer().choose(map(b.Server, "a")).name, "a"),
+    "token in bytes": (lambda: AUTH.validate_token(AUTH.issue("ada").encode()), True),
+    **{
+        name: (lambda headers=headers: b.Trace.from_headers(headers).trace_id, ID.hex)
+        for name, headers in {
+            "WSGI environ": {"HTTP_TRACEPARENT": PARENT, "wsgi.version": (1, 0)},
+            "lists of values": {"traceparent": [PARENT], "headers": [1]},
+            "ASGI scope": {"type": "http", "headers": [(b"traceparent", PARENT.encode())]},
+        }.items()
+    },
     "socket path": (lambda: client_setting("path", unix_socket_path=Path("a.sock")), "a.sock"),
     "client name": (lambda: client_setting("client_name", client_name=ID), str(ID)),
     "peers": (
@@ -214,7 +222,7 @@ WORKS = {
 REJECTED = {
     "cannot be compared with the boundary 'm'": lambda: b.RangePartitioner([1, 2], ["m"]).owner(42),
     "cannot be compared with the boundary 5": lambda: b.RangePartitioner([1, 2], [5]).add_node(3, "m"),
-    "address or a reply": lambda: b.QuorumSystem(3).has_write_quorum([("a", 200), ("b", 500)]),
+    "ID or its reply": lambda: b.QuorumSystem(3).has_write_quorum([("a", 200), ("b", 500)]),
     "above 0": lambda: Consistent(["a"], weights=[0]),
     "finite": lambda: Consistent(["a"], weights={"a": math.nan}),
     "not one of the nodes": lambda: Consistent(["a"], weights={"b": 2}),
@@ -226,48 +234,34 @@ REJECTED = {
     "bytes": lambda: b.FileDecisionLog(b"log"),
 }
 WEIGHTS = {"a": 9, "b": 1}
-WARNS = [
-    # The warning, the call, and its result in release 48b2b363.
-    ("weights=", lambda: owners(Consistent(WEIGHTS)), owners(Consistent(["a", "b"]))),
-    ("weights=", lambda: owners(b.HashPartitioner(WEIGHTS)), owners(b.HashPartitioner(["a", "b"]))),
-    ("weights=", lambda: b.RangePartitioner(WEIGHTS, ["m"]).nodes, ("a", "b")),
-    ("not a weight", lambda: b.QuorumSystem([("a", 2), ("b", 1)]), b.QuorumSystem(["a:2", "b:1"])),
-    ("not a weight", lambda: b.PaxosLearner(iter(WEIGHTS.items())).decided, False),
-    ("not a weight", lambda: b.RoundRobinLB([("a", 1), ("b", 9)]).next_server(), ("a", 1)),
-    ("not a weight", lambda: b.LoadBalancer(iter(WEIGHTS.items())).servers, tuple(WEIGHTS.items())),
-    ("pass False", lambda: b.QuorumSystem(3).has_write_quorum({"a": b"OK", "b": b"ERR"}), True),
-    ("return seconds", lambda: b.FailureDetector(clock=datetime.utcnow).members, ()),
-    ("each character", lambda: b.ORSet(1).__ior__({"ab"}).__iand__("ab"), set()),
-    ("each character", lambda: b.ORSet(1).__ixor__("ab"), {"a", "b"}),
-    ("values in boundaries", lambda: b.RangePartitioner(["a", "b"], {"b": "m"}).owner("c"), "b"),
-    ("count equally", lambda: b.QuorumSystem(WEIGHTS).has_write_quorum(["a"]), False),
-    ("count equally", lambda: b.PaxosLearner(WEIGHTS).decided, False),
-    ("not their replies", lambda: b.QuorumSystem(3).has_write_quorum(["ok", "error"]), True),
-    ("not their replies", lambda: b.Quorums(3, 2, 2).has_read_quorum(["OK", "OK"]), False),
-    ("pass False", lambda: b.QuorumSystem(3).has_write_quorum({"a": "ok", "b": "error"}), True),
-    ("takes their place", lambda: b.RoundRobinLB(WEIGHTS, weights=[0, 1]).next_server(), "b"),
-    ("no order", lambda: b.RoundRobinLB({1, 2}, weights=[0, 1]).next_server(), 2),
-    ("ignores the key", lambda: b.RoundRobinLB(NODES).next_server("key"), "a"),
-    ("ignores name", lambda: b.LoadBalancer[str](["a"], name=str).next_server(), "a"),
-    ("decode", lambda: AUTH.validate_token(AUTH.issue("ada").encode()), False),
-    ("return seconds", lambda: b.FailureDetector(clock=time.monotonic_ns).members, ()),
-    ("return seconds", lambda: b.AuthService(clock=datetime.now).validate_token(""), False),
-    ("return seconds", lambda: b.ConnectionPool(list, clock=time.time_ns).get_connection(), []),
-    ("each character", lambda: b.ORSet(1).__ior__("ab").__isub__({"a"}), {"b"}),
-    ("each character", lambda: b.ORSet(1).__ior__({"ab"}).__isub__("ab"), {"ab"}),
-    *(
-        ("is ignored", lambda headers=headers: b.Trace.from_headers(headers).trace_id == ID.hex, False)
-        for headers in (
-            {"HTTP_TRACEPARENT": PARENT},
-            {"traceparent": [PARENT]},
-            {"headers": [("traceparent", PARENT)]},
-        )
-    ),
-    ("count equally", lambda: client_setting("db", nodes=WEIGHTS), 0),
-    ("call_s is NaN", lambda: client_setting("db", call_s=math.nan), 0),
-    ("socket_timeout is NaN", lambda: client_setting("db", socket_timeout=math.nan), 0),
-    ("is a size", lambda: client_setting("db", near_cache=True), 0),
-    ("ignores zone", lambda: client_setting("db", zone=1), 0),
+AMBIGUOUS = [
+    ("weights=", lambda: Consistent(WEIGHTS)),
+    ("weights=", lambda: b.HashPartitioner(WEIGHTS)),
+    ("weights=", lambda: b.RangePartitioner(WEIGHTS, ["m"])),
+    ("or a weight", lambda: b.QuorumSystem([("a", 2), ("b", 1)])),
+    ("or a weight", lambda: b.PaxosLearner(iter(WEIGHTS.items()))),
+    ("or a weight", lambda: b.RoundRobinLB([("a", 1), ("b", 9)])),
+    ("or a weight", lambda: b.LoadBalancer(iter(WEIGHTS.items()))),
+    ("each character", lambda: b.ORSet(1).__iand__("ab")),
+    ("each character", lambda: b.ORSet(1).__ixor__("ab")),
+    ("each character", lambda: b.ORSet(1).__ior__("ab")),
+    ("each character", lambda: b.ORSet(1).__isub__("ab")),
+    ("values in boundaries", lambda: b.RangePartitioner(["a", "b"], {"b": "m"})),
+    ("count equally", lambda: b.QuorumSystem(WEIGHTS)),
+    ("count equally", lambda: b.PaxosLearner(WEIGHTS)),
+    ("takes their place", lambda: b.RoundRobinLB(WEIGHTS, weights=[0, 1])),
+    ("no order", lambda: b.RoundRobinLB({1, 2}, weights=[0, 1])),
+    ("uses no key", lambda: b.RoundRobinLB(NODES).next_server("key")),
+    ("uses no name", lambda: b.LoadBalancer[str](["a"], name=str)),
+    ("return seconds", lambda: b.FailureDetector(clock=datetime.utcnow)),
+    ("return seconds", lambda: b.FailureDetector(clock=time.monotonic_ns)),
+    ("return seconds", lambda: b.AuthService(clock=datetime.now)),
+    ("return seconds", lambda: b.ConnectionPool(list, clock=time.time_ns)),
+    ("count equally", lambda: comity.Client(nodes=WEIGHTS)),
+    ("call_s is NaN", lambda: comity.Client(call_s=math.nan)),
+    ("socket_timeout is NaN", lambda: comity.Client(socket_timeout=math.nan)),
+    ("is a size", lambda: comity.Client(near_cache=True)),
+    ("zone='1'", lambda: comity.Client(zone=1)),
 ]
 
 
@@ -283,11 +277,10 @@ def test_argument_that_cannot_work_is_rejected(message):
         REJECTED[message]()
 
 
-@pytest.mark.parametrize(("message", "call", "released"), WARNS, ids=[row[0] for row in WARNS])
-def test_misread_argument_keeps_its_result_and_warns_at_the_callers_line(message, call, released):
-    with pytest.warns(UserWarning, match=message) as caught:
-        assert call() == released
-    assert [each.filename for each in caught if each.category is UserWarning] == [__file__]
+@pytest.mark.parametrize(("message", "call"), AMBIGUOUS, ids=[row[0] for row in AMBIGUOUS])
+def test_argument_that_would_be_ignored_or_misread_is_rejected(message, call):
+    with pytest.raises((TypeError, ValueError), match=message):
+        call()
 
 
 def test_shares_follow_weights_and_a_change_moves_only_that_nodes_keys():
@@ -313,19 +306,27 @@ def test_equal_weights_change_no_replicas_and_weighted_owners_are_fixed():
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("path", "settings", "message", "directory"),
+    ("path", "settings", "message"),
     [
-        (b"data", {}, "a string or a Path", "b'data'"),
-        (None, {}, "engine='memory'", "None"),
-        ("redis://one", {}, "comity.connect", "redis:"),
-        ("one", {"data": Path("two"), "stop_timeout_s": timedelta(seconds=9)}, "ignores its path", "two"),
-        (Path("data"), {"redis": ("127.0.0.1", 1)}, "ignores redis", "data"),
+        (b"data", {}, "a string or a Path"),
+        (None, {}, "engine='memory'"),
+        (":memory:", {}, "engine='memory'"),
+        ("redis://one", {}, "comity.connect"),
+        ("one", {"data": Path("two")}, "two directories"),
+        (Path("data"), {"redis": ("127.0.0.1", 1)}, "remove redis"),
     ],
 )
-def test_open_keeps_its_directory_and_warns(tmp_path, monkeypatch, path, settings, message, directory):
+def test_open_rejects_what_it_would_ignore_and_creates_nothing(
+    tmp_path, monkeypatch, path, settings, message
+):
     monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match=message):
+    with pytest.raises(ValueError, match=message):
         comity.open(path, **settings).close()
-    assert [each.name for each in tmp_path.iterdir()] == [directory]
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_open_takes_a_path_and_a_timedelta(tmp_path):
+    with comity.open(tmp_path / "data", stop_timeout_s=timedelta(seconds=9)) as store:
+        assert store.node.settings.stop_timeout_s == 9

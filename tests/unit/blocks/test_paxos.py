@@ -14,6 +14,10 @@ IDS = [0, "1", "a", -7, "é\n", 1 << 70]
 VALUES = [None, False, 0, "", [1, {"a": None}], 2.5]
 
 
+def volatile(name, state=None, save=None):
+    return PaxosAcceptor(name, state=state, save=save)
+
+
 def carried(value):
     return json.loads(json.dumps(value))
 
@@ -28,6 +32,8 @@ def run_with_faults(seed):
         def save(state):
             disk[kind, name] = carried(state)
 
+        if kind is PaxosProposer and seed % 2:  # It restarts without any state.
+            return kind(name, *arguments)
         return kind(name, *arguments, state=disk.get((kind, name)), save=save)
 
     def chosen(voters):
@@ -83,8 +89,8 @@ def decide(proposer, acceptors, value):
 
 
 def test_proposer_outbids_a_rival_after_one_rejection_and_adopts_none():
-    acceptors = [PaxosAcceptor(each) for each in range(3)]
-    rival = PaxosProposer("rival", range(3), state={"proposer": "rival", "round": 1000})
+    acceptors = [volatile(each) for each in range(3)]
+    rival = PaxosProposer("rival", range(3), state={"proposer": "rival", "round": 1 << 50})
     assert decide(rival, acceptors, None).value is None
     late = PaxosProposer("late", range(3))
     with pytest.raises(LookupError):
@@ -92,8 +98,16 @@ def test_proposer_outbids_a_rival_after_one_rejection_and_adopts_none():
     assert decide(late, acceptors, "mine").value is None
 
 
+def test_proposer_that_restarts_without_state_counts_no_earlier_promise():
+    acceptor = volatile("a")
+    delayed = acceptor.receive(PaxosProposer("p", ["a"]).prepare())
+    restarted = PaxosProposer("p", ["a"])
+    restarted.prepare()
+    assert not restarted.receive(delayed)
+
+
 def test_repeated_stale_and_foreign_promises_do_not_count():
-    proposer, (a, b, stranger) = PaxosProposer("p", ["a", "b", "c"]), map(PaxosAcceptor, "abz")
+    proposer, (a, b, stranger) = PaxosProposer("p", ["a", "b", "c"]), map(volatile, "abz")
     stale = b.receive(proposer.prepare())
     prepare = proposer.prepare()
     for reply in (a.receive(prepare), a.receive(prepare), stale, stranger.receive(prepare)):
@@ -111,28 +125,31 @@ def test_failed_save_gives_no_message_and_is_tried_again():
     def save(state):
         raise OSError("disk full")
 
-    acceptor, prepare = PaxosAcceptor("a", save=save), PaxosProposer("p", ["a"]).prepare()
-    for call in (lambda: acceptor.receive(prepare), PaxosProposer("p", ["a"], save=save).prepare) * 2:
+    acceptor, prepare = volatile("a", save=save), PaxosProposer("p", ["a"]).prepare()
+    for call in (
+        lambda: acceptor.receive(prepare),
+        PaxosProposer("p", ["a"], state=None, save=save).prepare,
+    ) * 2:
         with pytest.raises(OSError, match="disk full"):
             call()
 
 
 @pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda role: pickle.loads(pickle.dumps(role))])
 def test_copy_continues_independently(clone):
-    proposer, acceptor, learner = PaxosProposer("p", [1]), PaxosAcceptor(1), PaxosLearner([1])
-    promise, twin = acceptor.receive(proposer.prepare()), clone(proposer)
+    proposer, acceptor, learner = PaxosProposer("p", [1]), volatile(1), PaxosLearner([1])
+    promise, twin = acceptor.receive(prepare := proposer.prepare()), clone(proposer)
     assert twin.receive(promise)
     with pytest.raises(RuntimeError):
         proposer.accept(5)
     assert clone(learner).receive(clone(acceptor).receive(twin.accept(5)))
     assert repr([acceptor, learner]) == (
-        "[<PaxosAcceptor 1: promised [1, 'p'], accepted None>, <PaxosLearner: undecided>]"
+        f"[<PaxosAcceptor 1: promised {prepare['ballot']}, accepted None>, <PaxosLearner: undecided>]"
     )
 
 
 def test_threads_share_acceptors():
     saved = []
-    acceptors = [PaxosAcceptor(each, save=saved.append) for each in range(3)]
+    acceptors = [volatile(each, save=saved.append) for each in range(3)]
     with ThreadPoolExecutor(8) as pool:
         learners = list(pool.map(lambda n: decide(PaxosProposer(n, range(3)), acceptors, n), range(32)))
     assert len({each.value for each in learners if each.decided}) == 1
@@ -144,17 +161,21 @@ async def save_later(state):
 
 
 WRONG = {
-    "string or an integer": lambda: PaxosAcceptor(True),
+    "must remember its votes": lambda: PaxosAcceptor("a"),
+    "state=LAST_SAVED_OR_NONE": lambda: PaxosAcceptor("a", save=print),
+    "save=FUNCTION": lambda: PaxosAcceptor("a", state=volatile("a").state()),
+    "also needs state": lambda: PaxosProposer("p", ["a"], save=print),
+    "string or an integer": lambda: volatile(True),
     "proposer_id must be": lambda: PaxosProposer(["a"], "p"),
     "not a single string": lambda: PaxosLearner("abc"),
     "must be a collection": lambda: PaxosLearner(3),
     "at least one": lambda: PaxosLearner([]),
     "none twice": lambda: PaxosProposer("p", [1, "1", 2]),
-    "belongs to 'a'": lambda: PaxosAcceptor("b", state=PaxosAcceptor("a").state()),
-    "an acceptor's state": lambda: PaxosAcceptor("a", state={}),
-    "save must be": lambda: PaxosAcceptor("a", save=save_later),
-    "as a dict": lambda: PaxosAcceptor("a").receive("PREPARE 1"),
-    "prepare or accept": lambda: PaxosAcceptor("a").receive({"type": "prepare", "ballot": [0, "p"]}),
+    "belongs to 'a'": lambda: volatile("b", state=volatile("a").state()),
+    "an acceptor's state": lambda: volatile("a", state={}),
+    "save must be": lambda: volatile("a", save=save_later),
+    "as a dict": lambda: volatile("a").receive("PREPARE 1"),
+    "prepare or accept": lambda: volatile("a").receive({"type": "prepare", "ballot": [0, "p"]}),
     "acceptor's reply": lambda: PaxosLearner([1]).receive(PaxosProposer("p", [1]).prepare()),
     "strings as keys": lambda: PaxosProposer("p", [1]).accept({1: (2,)}),
     "cannot hold nan": lambda: PaxosProposer("p", [1]).accept(float("nan")),
@@ -172,8 +193,8 @@ def test_no_message_is_returned_if_save_only_starts_to_save():
         return save_later(state)
 
     with pytest.raises(TypeError, match="durable"):
-        PaxosProposer("ada", ["a"], save=save).prepare()
-    acceptor = PaxosAcceptor("a", save=save)
+        PaxosProposer("ada", ["a"], state=None, save=save).prepare()
+    acceptor = volatile("a", save=save)
     with pytest.raises(TypeError, match="durable"):
         acceptor.receive(PaxosProposer("ada", ["a"]).prepare())
     assert acceptor.state()["promised"] is None

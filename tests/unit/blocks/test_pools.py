@@ -7,6 +7,7 @@ import os
 import pickle
 import random
 import signal
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -348,3 +349,87 @@ def test_wrong_argument_is_rejected_by_name(kind, name, value, error):
 def test_pool_cannot_be_copied(duplicate):
     with pytest.raises(TypeError, match="cannot be copied"):
         duplicate(ConnectionPool(Connection))
+
+
+class SilentDriver:
+    """A database connection that does not tell whether it is in a transaction."""
+
+    def __init__(self):
+        database = sqlite3.connect(":memory:")
+        self.execute, self._database = database.execute, database
+
+    def commit(self):
+        self._database.commit()
+
+    def rollback(self):
+        self._database.rollback()
+
+
+@pytest.mark.parametrize("kind", [lambda: sqlite3.connect(":memory:"), SilentDriver])
+def test_setup_is_committed_and_what_a_borrower_leaves_open_is_rolled_back(kind):
+    def connect():
+        db = kind()
+        db.execute("CREATE TABLE log (entry)")
+        db.execute("INSERT INTO log VALUES ('setup')")
+        return db
+
+    with ConnectionPool(connect, check=lambda db: db.execute("INSERT INTO log VALUES ('check')")) as pool:
+        for _ in range(2):
+            with pool.connection() as db:
+                db.execute("INSERT INTO log VALUES ('abandoned')")
+        with pool.connection() as db:
+            assert [entry for (entry,) in db.execute("SELECT * FROM log")] == ["setup", "check", "check"]
+
+
+class Stuck(Connection):
+    in_transaction, error = False, None
+
+    def commit(self):
+        pass
+
+    async def rollback(self):
+        if self.error:
+            raise self.error
+
+
+class WithoutRollback(Connection):
+    in_transaction = False
+
+    def is_in_transaction(self):
+        return self.in_transaction
+
+
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    [(Stuck, None), (Stuck, OSError), (Stuck, asyncio.CancelledError), (WithoutRollback, None)],
+)
+def test_connection_whose_transaction_cannot_be_ended_is_replaced(kind, error):
+    async def main():
+        pool = AsyncConnectionPool(kind, max_connections=1, timeout_s=0)
+        first = await pool.get_connection()
+        first.in_transaction, first.error = True, error
+        with suppress(asyncio.CancelledError):
+            await pool.return_connection(first)
+        assert (await pool.get_connection() is first, first.closes) == (False, 1)
+
+    asyncio.run(main())
+
+
+class StrictDriver(SilentDriver):
+    """Like DuckDB, it refuses a rollback outside a transaction."""
+
+    def rollback(self):
+        if not self._database.in_transaction:
+            raise sqlite3.OperationalError("no transaction is active")
+        super().rollback()
+
+
+def test_connection_that_refuses_a_needless_rollback_is_reused():
+    with ConnectionPool(StrictDriver) as pool:
+        with pool.connection() as first:
+            first.execute("CREATE TABLE log (entry)")
+        with pool.connection() as second:
+            assert second is first
+            second.execute("INSERT INTO log VALUES ('abandoned')")
+        with pool.connection() as third:
+            assert not third.execute("SELECT * FROM log").fetchall()

@@ -28,7 +28,23 @@ def test_failed_reply_does_not_count(system):
     assert not system.has_write_quorum({"a": True, "b": False, "c": TimeoutError()})
     assert not system.has_read_quorum({"a": 1, "c": TimeoutError()})
     assert system.has_read_quorum({"a": None, "b": False})
-    assert system.has_write_quorum({"a": None, "b": "OK"})
+    assert not system.has_read_quorum({"a": 1, "c": TimeoutError})
+    assert system.has_write_quorum({"a": True, "b": True})
+
+
+@pytest.mark.parametrize("system", [QuorumSystem(3), QuorumSystem(["a", "b", "c"]), quorums(3)])
+@pytest.mark.parametrize("replies", [("ok", "error"), (200, 500), ("OK", None), (b"OK", b"ERR"), (True, "")])
+def test_reply_whose_meaning_is_unknown_is_rejected(system, replies):
+    with pytest.raises(TypeError, match="True, False or an exception"):
+        system.has_write_quorum(dict(zip("ab", replies, strict=True)))
+    for has_quorum in (system.has_write_quorum, system.has_read_quorum):
+        with pytest.raises((TypeError, ValueError)):
+            has_quorum(replies)
+
+
+def test_nodes_may_be_numbered_from_0_or_1():
+    assert QuorumSystem(3).has_write_quorum([0, 2])
+    assert QuorumSystem(3).has_write_quorum([1, 3])
 
 
 def test_equal_sizes_are_equal():

@@ -6,7 +6,7 @@ import pytest
 
 from comity.blocks.crdts import LWWRegister, ORMap, ORSet, PNCounter
 from comity.blocks.partitioners import ConsistentHashPartitioner, HashPartitioner
-from comity.blocks.tokens import Claims, TokenSigner
+from comity.blocks.tokens import Claims, RevokedTokenError, TokenSigner
 
 STATES = [
     (
@@ -41,7 +41,7 @@ STATES = [
 )
 def test_state_is_written_and_read_as_released(kind, calls, value, state, monkeypatch):
     monkeypatch.setattr(time, "time_ns", lambda: 1_700_000_000 * 10**9)
-    writer, reader = kind(7), kind(8)
+    writer, reader = kind(7, sole_writer=True), kind(8)
     for method, *arguments in calls:
         getattr(writer, method)(*arguments)
     reader.merge(bytes.fromhex(state))
@@ -56,7 +56,13 @@ def test_token_is_issued_and_verified_as_released(monkeypatch):
     )
     monkeypatch.setattr("secrets.token_hex", lambda _: claims.token_id)
     signer = TokenSigner("k" * 32, clock=lambda: 1000)
-    assert (signer.issue("adä", 60), signer.verify(token)) == (token, claims)
+    assert signer.verify(token) == claims
+    sharing = TokenSigner("k" * 32, clock=lambda: 1000, revocations={})
+    sharing.revoke(token)
+    with pytest.raises(RevokedTokenError):
+        sharing.verify(token)
+    monkeypatch.setattr("comity.blocks.tokens._IRREVOCABLE", claims.token_id[0])
+    assert signer.issue("adä", 60) == token
 
 
 @pytest.mark.parametrize(

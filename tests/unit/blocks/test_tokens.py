@@ -4,6 +4,8 @@ import pickle
 import random
 import shelve
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from itertools import product
 
 import pytest
 import redis.asyncio
@@ -83,6 +85,17 @@ def test_token_altered_anywhere_is_forged_and_cannot_be_revoked(now_s):
             service.revoke(each)
 
 
+@pytest.mark.parametrize("sharing", list(product([False, True], repeat=3)), ids=str)
+def test_revocation_reaches_every_service_or_something_raises(sharing):
+    shared = {}
+    issuer, revoker, checker = (AuthService(KEY, revocations=shared if each else None) for each in sharing)
+    token = issuer.issue_token("ada")
+    assert issuer.validate_token(token)
+    with nullcontext() if all(sharing) else pytest.raises(RuntimeError, match="revocations="):
+        revoker.revoke_token(token)
+        assert not checker.validate_token(token)
+
+
 def test_burst_of_revocations_is_dropped_after_it_expires():
     now, shared = 0, {}
     auth = AuthService(KEY, clock=lambda: now, revocations=shared)
@@ -127,7 +140,7 @@ def test_store_gets_an_expiring_key_and_its_failure_accepts_no_token():
 
 
 def test_pickled_signer_keeps_its_key_and_revocations():
-    original = TokenSigner(KEY)
+    original = TokenSigner(KEY, revocations={})
     original.revoke(token := original.issue("ada"))
     assert error_of(pickle.loads(pickle.dumps(original)), token) is RevokedTokenError
 

@@ -52,7 +52,7 @@ class FakeCluster:
         self.actions: list[str] = []
         self.nodes = [FakeNode(number, self.actions) for number in range(1, nodes + 1)]
         self.quorum = nodes // 2 + 1
-        self.network = self
+        self.network, self.processes = self, self.nodes
 
     def leader(self) -> FakeNode:
         return self.nodes[0]

@@ -46,7 +46,7 @@ def test_each_anomaly_is_counted_under_one_name(
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        ("--target trial", "choose from etcd, postgresql"),
+        ("--target trial", "choose from comity-etcd, etcd, postgresql"),
         ("--target etcd --setting reads=standby", "choose from reads=linearizable|serializable"),
         ("--target postgresql --setting nodes", "replication=asynchronous|"),
         ("--target etcd --faults failover", "choose from kill, pause, cut"),

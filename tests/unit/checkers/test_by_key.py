@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from benchmarks import histories
+from tests.support.alone import alone
 from tests.support.checkers.operation_generators import draw_cas_register, draw_kv, draw_register
 from tests.unit.checkers.brute_force import key_value, register
 from tests.unit.checkers.collection_histories import OBJECTS, concurrent_history
@@ -137,7 +138,7 @@ def test_report_lists_first_violating_keys_and_counts_all(
 def test_oversized_key_is_unknown_and_does_not_hide_other_violations(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    large = [("write", "large", number) for number in range(1_500)]
+    large = [("write", "large", number) for number in range(1_499)] + [("read", "large", 1_498)]
     write(file, large)
     code, output = check(capsys, file, "--memory", 1)
     assert code == 3
@@ -188,6 +189,7 @@ def test_full_disk_error_suggests_tmpdir(
 
 
 @pytest.mark.slow
+@alone
 def test_peak_memory_is_far_below_loading_the_whole_history(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

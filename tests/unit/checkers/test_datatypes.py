@@ -213,7 +213,8 @@ def test_data_type_agrees_with_brute_force(name: str) -> None:
         seen.add(expected)
         report = check_history(history, data_type)
         observed = [(o.process, o.f, o.value, o.result, o.outcome.value) for o in history.operations]
-        assert report.valid is expected, (number, report.explanation, observed)
+        allowed = (Status.VALID, Status.UNTESTED) if expected else (Status.VIOLATION,)
+        assert report.status in allowed, (number, report.explanation, observed)
         ordered = has_order(history, initial, model, real_time=False)
         assert (sequential.check(history, data_type, Limits()).status is Status.VALID) is ordered, observed
     assert seen == {True, False}

@@ -49,7 +49,7 @@ def test_dated_log_is_read_among_setup_stack_traces_and_results(read, prefix):
 )
 def test_failed_cas_observes_the_register_unless_it_names_another_error(read, error, status):
     lines = [*WRITE, "1\t:invoke\t:cas\t[1 2]", *WRITE, f"1\t:fail\t:cas\t[1 2]{error}", *WRITE]
-    reading = read(log(lines))
+    reading = read(log([*lines, "0\t:invoke\t:read\tnil", "0\t:ok\t:read\t1"]))
     assert sum(each.f == "write" for each in reading.history.operations) == 3
     assert exit_status(reading) == status
 

@@ -172,7 +172,7 @@ def test_recorder_is_thread_safe() -> None:
         thread.join()
     history = recorder.history()
     assert history.outcomes() == {"ok": 720, "fail": 0, "info": 80}
-    assert check_history(history, "register").valid
+    assert check_history(history.with_final_reads(dict.fromkeys(range(4), 198)), "register").valid
 
 
 def test_final_reads_expose_a_lost_acknowledged_write() -> None:
@@ -181,7 +181,7 @@ def test_final_reads_expose_a_lost_acknowledged_write() -> None:
         recorder.invoke(0, "write", key, value)
         recorder.ok(0, value)
     history = recorder.history()
-    assert check_history(history, "register").valid
+    assert check_history(history, "register").status is Status.UNTESTED
     assert check_history(history.with_final_reads({"x": 1, "y": 2}), "register").valid
     report = check_history(history.with_final_reads({"x": 1, "y": None}), "register")
     assert report.status is Status.VIOLATION

@@ -104,7 +104,7 @@ def test_headline_names_strongest_satisfied_and_weakest_violated_model(
 def test_the_headline_of_an_empty_history_claims_no_guarantee() -> None:
     assert (
         headline_of({"linearizable": VALID}, ["linearizable"], 0)
-        == "Nothing was tested: no operation received a response"
+        == "Nothing was tested: no operation could have failed"
     )
 
 

@@ -70,7 +70,7 @@ def test_history_round_trips_through_file(tmp_path: Path) -> None:
         (VALID_LINE + b'{"process":1,"type":"ok","f":"read"}\n', 2, "without having invoked"),
         (VALID_LINE + b'{"process":0,"type":"ok","f":"w\xff"}\n', 2, "not "),
         (VALID_LINE + b"[1]\n", 2, "not an event"),
-        (b"\x00\x01\x02", 0, "unrecognized history format"),
+        (b"\x01\x02\x00", 0, "unrecognized history format"),
         (b"\n```json\r\n" + VALID_LINE, 0, "unrecognized history format: it starts with '```json'; "),
         (b"# first run\n" + VALID_LINE, 0, "it starts with '# first run'; "),
         (b"// " + b"x" * 100 + b"\n" + VALID_LINE, 0, r"it starts with '// x{57}'\.\.\.; "),

@@ -104,8 +104,8 @@ def test_report_serializes_to_json() -> None:
     assert plain["models"] == {"linearizable": "violation"}
     assert plain["verdicts"][0]["stuck"][0]["process"] == 3
     assert plain["verdicts"][0]["witness_operations"] == 4
-    valid = json.loads(json.dumps(check_history(history(), "register").to_json()))
-    assert (valid["status"], valid["operations"], valid["verdicts"]) == ("valid", 0, [])
+    empty = json.loads(json.dumps(check_history(history(), "register").to_json()))
+    assert (empty["status"], empty["operations"], empty["verdicts"]) == ("untested", 0, [])
 
 
 def test_violation_witness_contains_only_the_violating_key() -> None:

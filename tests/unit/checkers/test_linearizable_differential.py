@@ -25,9 +25,9 @@ from comity.checkers import (
     Register,
     Report,
     Status,
-    check_history,
 )
 from comity.checkers.datatypes import REFUSED
+from comity.checkers.linearizability import check
 from comity.checkers.linearizability.problem import prefix_of, problem_of
 from comity.checkers.linearizability.search import StopReason, search
 
@@ -43,7 +43,7 @@ def test_verdict_matches_brute_force(case: Case, part: int) -> None:
     for history in histories(case, HISTORIES, f"part {part}"):
         expected = is_linearizable(history, case.initial, case.specification)
         counts[expected] += 1
-        report = check_history(history, case.data_type, LIMITS)
+        report = check(history, case.data_type, LIMITS)
         assert report.valid == expected, "\n".join(map(str, history.events()))
         if not expected:
             assert report.status is Status.VIOLATION
@@ -70,7 +70,7 @@ def test_verdict_matches_brute_force_with_many_unknown_outcomes(case: Case) -> N
         )
         expected = is_linearizable(history, case.initial, case.specification)
         counts[expected] += 1
-        assert check_history(history, case.data_type, LIMITS).valid == expected
+        assert check(history, case.data_type, LIMITS).valid == expected
     assert min(counts.values()) > 10
 
 
@@ -117,7 +117,7 @@ def test_explanation_falls_back_when_its_state_budget_runs_out(
     }
     for case in CASES[4:]:
         for history in histories(case, HISTORIES, "costly"):
-            report = check_history(history, case.data_type, LIMITS)
+            report = check(history, case.data_type, LIMITS)
             if report.status is Status.VIOLATION:
                 if "A limit was reached" not in report.explanation:
                     assert_witness_holds(case, history, report)
@@ -164,8 +164,8 @@ def test_compare_failed_semantics_matches_brute_force() -> None:
             history.event_count,
         )
         expected = is_linearizable(read_as_observation, None, failed_cas_observes)
-        assert check_history(history, data_type, LIMITS).valid == expected
-        verdicts.add((expected, check_history(history, CasRegister(), LIMITS).valid))
+        assert check(history, data_type, LIMITS).valid == expected
+        verdicts.add((expected, check(history, CasRegister(), LIMITS).valid))
     assert verdicts == {(True, True), (False, False), (False, True)}
 
 
@@ -174,7 +174,7 @@ def test_wildcard_nil_read_matches_any_value() -> None:
     for history in histories(CASES[1], HISTORIES, "wildcard"):
         seen = [o for o in history.operations if not (o.f == "read" and o.result is None)]
         expected = is_linearizable(History(seen, [], history.event_count), 0, register)
-        assert check_history(history, Register(initial=0, nil_read="wildcard"), LIMITS).valid == expected
+        assert check(history, Register(initial=0, nil_read="wildcard"), LIMITS).valid == expected
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ def test_zones_agree_with_search_when_written_values_are_unique() -> None:
         problem = problem_of(Register(), [o for o in history.operations if Register().counts(o)])
         ending = search(problem, LIMITS, None).stop_reason
         counts[ending] += 1
-        report = check_history(history, "register", LIMITS)
+        report = check(history, Register(), LIMITS)
         assert report.statistics["by_zones"] == report.keys
         assert report.valid == (ending is StopReason.FOUND)
     assert min(counts.values()) > 200

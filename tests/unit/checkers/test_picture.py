@@ -155,7 +155,7 @@ def test_the_order_of_a_linearizable_history_is_a_linearization() -> None:
     for seed in range(400):
         chosen = random_history(seed)
         order = order_of(Register(), chosen)
-        if analyse(chosen, "register", models=["linearizable"]).status is not Status.VALID:
+        if analyse(chosen, "register", models=["linearizable"]).status is Status.VIOLATION:
             assert not order
             continue
         seen += 1

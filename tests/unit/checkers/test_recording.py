@@ -53,6 +53,14 @@ def test_every_thread_is_a_process_and_wrapped_methods_are_operations() -> None:
     h.assert_holds("register")
 
 
+def test_recording_reads_its_clock_in_the_order_of_its_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    recording, is_locked = Recording(), []
+    with monkeypatch.context() as patch:
+        patch.setattr("time.monotonic_ns", lambda: is_locked.append(recording.recorder._lock.locked()) or 0)
+        recording.call("read", "x", None, lambda: None)
+    assert is_locked == [True, True]
+
+
 def test_every_task_is_a_process() -> None:
     async def run() -> History:
         async with Recording() as h:
@@ -135,10 +143,21 @@ def test_plugin_fails_test_whose_history_violates_its_model(
 
         def test_idle(comity_history):
             pass
+
+        @pytest.mark.comity(type="register")
+        def test_without_the_fixture():
+            pass
+
+        @pytest.mark.comity(modle="pram")
+        def test_misspelt(comity_history):
+            comity_history.call("read", "x", None, lambda: None)
+
+        def test_only_writes(comity_history):
+            comity_history.call("write", "x", 1, lambda: 1)
         """
     )
     result = pytester.runpytest_subprocess("--comity-save", "kept", "-p", "no:xdist")
-    result.assert_outcomes(passed=2, failed=1, warnings=1)
+    result.assert_outcomes(passed=1, failed=5)
     result.stdout.fnmatch_lines(["*comity: the history is not sequential*"])
     assert result.stdout.str().count("these ordering constraints form a cycle") == 1
     result.stdout.fnmatch_lines(["*nothing was recorded, so nothing was tested*"])

@@ -26,11 +26,10 @@ from comity.checkers import (
     Operation,
     Outcome,
     Status,
-    check_history,
     data_type_named,
     freeze,
 )
-from comity.checkers.linearizability import split_by_object
+from comity.checkers.linearizability import check, split_by_object
 from comity.checkers.linearizability.core import minimize_witness
 from comity.checkers.linearizability.problem import problem_of
 from comity.checkers.linearizability.rules import decide_by_rules
@@ -221,7 +220,7 @@ def test_rules_match_brute_force_and_decide_most_histories(name: str) -> None:
             assert verdict in {None, expected}, (number, summary(history))
             if has_unique_values(history):
                 decided[verdict] += 1
-        report = check_history(history, data_type, LIMITS)
+        report = check(history, data_type, LIMITS)
         assert report.valid is expected, (number, summary(history))
     assert decided[True]
     assert decided[False]
@@ -236,7 +235,7 @@ def test_minimized_core_and_witness_are_themselves_not_linearizable(name: str) -
     rng = random.Random(f"core of {name}")
     for number in range(HISTORIES // 2):
         history = small_history(name, rng)
-        report = check_history(history, data_type, LIMITS)
+        report = check(history, data_type, LIMITS)
         if report.status is Status.VALID:
             continue
         operations = [o for o in history.operations if data_type.counts(o)]

@@ -121,9 +121,8 @@ def test_sequential_timeout_leaves_other_models_decided(
     limits = Limits(clock_ns=lambda: now_ns)
     verdicts = registers.check(history, registers.MODELS, Semantics(), limits, deadline_ns=50)
     assert list(verdicts) == list(registers.MODELS)
-    assert [name for name, verdict in verdicts.items() if verdict.status is not Status.VALID] == [
-        "sequential"
-    ]
+    others = {name: each.status for name, each in verdicts.items() if each.status is not Status.VALID}
+    assert others == {"sequential": Status.UNKNOWN, "eventual": Status.UNTESTED}
 
 
 def test_version_order_timeout_leaves_weaker_isolation_levels_decided(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 import pytest
@@ -27,6 +27,7 @@ class Counting:
 
     def __init__(self) -> None:
         self.commands: Counter[bytes] = Counter()
+        self.keys: dict[bytes, set[bytes]] = defaultdict(set)
         self._commands_lock = threading.Lock()
         self.connections = 0
         self.goes_away = False
@@ -54,6 +55,7 @@ class Counting:
                 for command in reader:
                     with self._commands_lock:
                         self.commands[command[0]] += 1
+                        self.keys[command[0]].update(command[1::2])
                     answers += b"-ERR no\r\n" if command[0] == b"INCR" else b"+OK\r\n"
                 connection.sendall(answers)
 
@@ -76,10 +78,21 @@ def test_every_request_is_sent_and_counted(server: Counting) -> None:
     done = run(server.port, "--requests", "400", "--clients", "4", "--pipeline", "5", "--json")
     assert done.exit_code == 0
     measured = {one["test"]: one for one in json.loads(done.output)}
-    assert server.commands == {b"CLIENT": 8, b"SET": 400, b"GET": 400}
+    assert server.commands.pop(b"DEL")
+    assert server.commands == {b"CLIENT": 2 * 9, b"SET": 400, b"GET": 400}
     assert measured["set"]["requests"] == measured["get"]["requests"] == 400
-    assert server.connections == 8
+    assert server.connections == 9
     assert 0 < measured["set"]["p50_ms"] <= measured["set"]["p99_ms"] <= measured["set"]["worst_ms"]
+
+
+def test_each_run_has_keys_of_its_own_and_deletes_exactly_those(server: Counting) -> None:
+    seen: set[bytes] = set()
+    for _ in range(2):
+        server.keys.clear()
+        run(server.port, "--tests", "set,incr", "--requests", "1", "--clients", "1", "--keys", "1")
+        assert server.keys[b"DEL"] == server.keys[b"SET"] | server.keys[b"INCR"]
+        assert len(server.keys[b"DEL"] - seen) == 2
+        seen |= server.keys[b"DEL"]
 
 
 def test_errors_are_counted_and_exit_1(server: Counting) -> None:

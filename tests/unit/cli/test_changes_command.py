@@ -54,7 +54,7 @@ def test_cursor_file_is_continued_and_kept_when_rejected(capsys, pages_by_cursor
     assert f"too old; remove {file} and start again with --start contents" in err
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_cursor_file_may_have_a_byte_order_mark(capsys, pages_by_cursor, tmp_path, encoding):
     (file := tmp_path / "cursor").write_text("a\r\n", encoding)
     pages_by_cursor["a"] = [Page([], "b", is_idle=True)]

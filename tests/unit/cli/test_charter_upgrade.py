@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from comity.cli import up
 from comity.cli.charter import app
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FLOOR, SUPPORTED
 from comity.ops import charter as operations
 from comity.ops.charter import ReplicaStatus, create_charter, upgrade_charter
+from comity.ops.node_status import NoNodeReachableError
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, CharterError
 from comity.server.charters import read_charter_file
 
@@ -19,14 +21,42 @@ MEMBERS = ",".join(f"{node}=host{node}:1/host{node}:2" for node in range(1, 5))
 NEW, OLD = ReplicaStatus(1, 0, {}, newest_format=SUPPORTED.newest), ReplicaStatus(1, 0, {})
 
 
-@pytest.mark.parametrize("options", [[], ["--format", str(SUPPORTED.newest)]])
-def test_new_charter_names_a_format_only_on_request(tmp_path: Path, options: list[str]) -> None:
+@pytest.mark.parametrize("options", [[], ["--format", str(ORIGINAL_FORMAT)]])
+def test_new_charter_has_the_newest_format_unless_another_is_requested(
+    tmp_path: Path, options: list[str]
+) -> None:
     result = CliRunner().invoke(
         app, ["create", "vault", "--members", MEMBERS, "--out", str(tmp_path), *options]
     )
     assert result.exit_code == 0
-    assert ("comity charter upgrade" in result.output) == (not options)
-    assert (b'"format"' in (tmp_path / "vault.charter").read_bytes()) == bool(options)
+    assert ("comity charter upgrade" in result.output) == bool(options)
+    assert (b'"format"' in (tmp_path / "vault.charter").read_bytes()) == (not options)
+
+
+@pytest.mark.parametrize(
+    ("formats", "expected"),
+    [
+        ([FLOOR, FLOOR, None], FLOOR),
+        ([FLOOR, SUPPORTED.newest], SUPPORTED.newest),  # One node has not heard of the finalization.
+        ([ORIGINAL_FORMAT], FLOOR),
+        ([SUPPORTED.newest + 1], SUPPORTED.newest),
+        ([], FLOOR),
+    ],
+)
+def test_new_charter_has_the_format_of_the_cluster_but_none_below_the_floor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, formats: list[int | None], expected: int
+) -> None:
+    def members(url: str) -> list[SimpleNamespace]:
+        if not formats:
+            raise NoNodeReachableError(url)
+        return [SimpleNamespace(status=each and SimpleNamespace(format=each)) for each in formats]
+
+    monkeypatch.setattr(operations, "query_members", members)
+    words = ["create", "vault", "--members", MEMBERS, "--out", str(tmp_path), "--url", "redis://host1:2"]
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == 0
+    assert read_charter_file(tmp_path / "vault.charter")[0].format == expected
+    assert ("comity charter upgrade" in result.output) == (expected < SUPPORTED.newest)
 
 
 @pytest.mark.parametrize("has_data", [False, True])
@@ -36,7 +66,7 @@ def test_up_uses_the_newest_format_only_in_a_new_cluster(tmp_path: Path, has_dat
         (tmp_path / "node-1" / "identity.json").touch()
     up._create_charter(tmp_path / "charters", "vault", [1, 2, 3, 4], "127.0.0.1", 7000)
     (first,) = read_charter_file(tmp_path / "charters" / "vault.charter")
-    assert first.format == (ORIGINAL_FORMAT if has_data else SUPPORTED.newest)
+    assert first.format == (FLOOR if has_data else SUPPORTED.newest)
 
 
 @pytest.mark.parametrize("format_", [0, 8, SUPPORTED.newest + 1])

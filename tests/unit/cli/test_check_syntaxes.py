@@ -164,16 +164,18 @@ def test_generated_history_gets_one_verdict_in_every_syntax(run, data_type):
     assert statuses >= {"valid", "violation"}
 
 
-def test_guess_that_hides_a_lost_write_is_in_every_report(run, tmp_path):
+def test_format_that_hides_a_lost_write_must_be_named_and_is_in_every_report(run, tmp_path):
     html, svg = tmp_path / "report.html", tmp_path / "timeline.svg"
-    text = run(edn(LOST_WRITE), as_json=False, html=html, svg=svg)
+    lost = edn(LOST_WRITE + in_sequence(("read", None, 1)))
+    assert "--nil-read" in run(lost)["error"]
+    text = run(lost, as_json=False, format_name="knossos", html=html, svg=svg)
     for report in (text, html.read_text(), svg.read_text()):
         assert "a read of nil matches any value" in report
         assert "--nil-read" in report
-    guessed, given = run(edn(LOST_WRITE)), run(edn(LOST_WRITE), nil_read="initial")
-    assert (guessed["status"], assumed(guessed)["nil_read"]["source"]) == ("valid", "guessed")
+    named, given = run(lost, format_name="knossos"), run(lost, nil_read="initial")
+    assert (named["status"], assumed(named)["nil_read"]["source"]) == ("valid", "guessed")
     assert (given["status"], assumed(given)["nil_read"]["source"]) == ("violation", "given")
-    assert list(assumed(guessed)) == ["format", "type", "initial", "nil_read", "no_quiescence"]
+    assert list(assumed(named)) == ["format", "type", "initial", "nil_read"]
 
 
 @pytest.mark.parametrize("by_key", [False, True])
@@ -190,8 +192,11 @@ def test_guesses_about_events_are_reported(run, by_key):
     assert run(edn(events), by_key=by_key)["operations"] == 2
 
 
-def test_overlapping_json_events_without_process_are_rejected(run):
-    assert "has no :process" in run(json.dumps([{"type": "invoke", "f": "read"}] * 2))["error"]
+def test_overlapping_events_without_process_are_rejected_unless_their_format_is_named(run):
+    events = [{"type": "invoke", "f": "read"}] * 2
+    assert "has no :process" in run(json.dumps(events))["error"]
+    assert "has no :process" in run(edn(events))["error"]
+    assert run(edn(events), format_name="knossos")["operations"] == 2
 
 
 def test_initial_values_match_numeric_keys_by_their_text(run):
@@ -224,7 +229,7 @@ def test_undecided_model_is_reported_with_the_limits(run):
     ],
 )
 def test_failed_comparison_is_checked_in_each_spelling_of_its_error(run, error, status):
-    events = in_sequence(("write", 1, 1), ("cas", [1, 2], [1, 2]))
+    events = in_sequence(("write", 1, 1), ("read", None, 1), ("cas", [1, 2], [1, 2]))
     events[-1] |= {"type": "fail", "error": error}
     for name, text in spellings(events):
         assert (
@@ -234,7 +239,7 @@ def test_failed_comparison_is_checked_in_each_spelling_of_its_error(run, error, 
 
 @pytest.mark.parametrize("given", [None, "omit", "keep"])
 def test_cas_with_another_error_is_omitted_by_default_only_in_logs(run, given):
-    events = in_sequence(("write", 1, 1), ("cas", [1, 2], [1, 2]))
+    events = in_sequence(("write", 1, 1), ("read", None, 1), ("cas", [1, 2], [1, 2]))
     events[-1] |= {"type": "fail", "error": "mismatch"}
     for name, text in spellings(events):
         report = run(text, format_name=name, failed_cas="compare-failed", cas_error=given)

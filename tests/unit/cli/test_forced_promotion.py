@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from tests.support.cli_output import run_in_process
 
-from comity.ops.follow import standby
+from comity.ops.follow import forced_promotion, standby
 from comity.ops.transfer import destination
 
 
@@ -17,6 +17,7 @@ def test_forced_promotion_claims_no_instant(monkeypatch, as_of_ms):
         "open_target",
         lambda _: Mock(unfinished=Mock(listed=list), stored_rejections=Mock(listed=list)),
     )
+    monkeypatch.setattr(forced_promotion, "require_lost_primary", lambda _: None)
     monkeypatch.setattr(standby, "promote", lambda _: as_of_ms)
     text, as_json = run_in_process("promote", "--force"), run_in_process("promote", "--force", "--json")
     assert "every write" not in text.stdout

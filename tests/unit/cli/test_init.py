@@ -20,7 +20,7 @@ def test_any_text_stays_text_in_toml():
 @pytest.mark.slow
 def test_settings_name_the_first_usable_host_of_each_node(tmp_path):
     init(tmp_path, ["1=[fd00::1],a", "2=*.db,bücher.example", "3=c"], 'a "b"\\')
-    certs.revoke("node 3", tmp_path)
+    certs.revoke("node 3", tmp_path, offline=True)
     certs.issue("4=d", tmp_path)
     first, added = (load(str(tmp_path / f"node-{node}/comity.toml"), {}, {}) for node in (1, 4))
     assert (first.cluster, first.redis, first.member_ids()) == ('a "b"\\', "[fd00::1]:6379", [1, 2, 3])
@@ -106,7 +106,8 @@ def test_node_rejects_an_identity_that_it_cannot_store(flags):
         load(None, flags, {}).host_config("")
 
 
-@pytest.mark.slow
-def test_repeated_node_id_is_reported(tmp_path, capsys):
-    init(tmp_path, ["1=a", "1=b", "3=c"])
-    assert "names node 1 again" in capsys.readouterr().err
+def test_repeated_node_id_is_rejected(tmp_path, capsys):
+    with pytest.raises(typer.Exit):
+        init(tmp_path, ["1=a", "1=b", "3=c"])
+    assert "node 1 is named twice" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())

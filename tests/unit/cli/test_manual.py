@@ -10,6 +10,7 @@ from tests.support.cli_output import run_cli
 from comity.learn.tour.steps import LESSONS
 from comity.ops import manual
 from comity.ops.errors import CommandError
+from comity.ops.manual_search import MAX_HITS, best_sections
 
 SOURCE = Path(__file__).parents[3] / "src" / "comity"
 CITATION = re.compile(r"comity manual\s+([\w-]+/[\w/#-]+)")
@@ -65,7 +66,7 @@ def test_page_is_found_by_its_name_or_by_a_link(capsys: pytest.CaptureFixture[st
     ("page", "advice"),
     [
         ("nothing", "`comity manual` lists the pages"),
-        ("../../CHANGELOG.md", "there is no page"),
+        ("../../LICENSE", "there is no page"),
         ("security", "operating/security, reference/security"),
         ("tls#nothing", "renewal, revocation"),
     ],
@@ -92,22 +93,69 @@ def test_section_of_an_installed_page_includes_its_subsections_and_code(
     assert manual.read("page#a-nodes-disk") == section
 
 
+@pytest.mark.parametrize("page", ["changelog", "../../CHANGELOG.md"])
+def test_changelog_with_the_steps_for_earlier_releases_is_a_page(page: str) -> None:
+    assert manual.read(page) == (SOURCE.parents[1] / "CHANGELOG.md").read_text()
+
+
+def test_search_leaves_out_the_changelog() -> None:
+    hits = best_sections("Before you upgrade: fixes for lost or exposed data")
+    assert not [each for each in hits if each.reference.startswith("changelog")]
+
+
 def test_folder_stands_for_its_overview() -> None:
     assert manual.read("library").startswith("# The library")
 
 
-def test_search_lists_readable_sections_with_the_best_named_first(capsys: pytest.CaptureFixture[str]) -> None:
+def test_search_lists_readable_sections_with_excerpts_and_the_best_first(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     code, out, _ = run_cli(capsys, "manual", "--search", "Sizing DISK restore")
-    found = out.split()
-    assert (code, found[0]) == (0, "operating/sizing#disk-space-for-a-restore")
-    assert "operating/sizing#sizing" not in found  # Only its subsections have all words.
-    assert all("restore" in (each + manual.read(each)).lower() for each in found)
+    found = re.findall(r"^(\S+)\n((?:    .*\n)+)", out, re.MULTILINE)
+    assert (code, len(found), found[0][0]) == (0, MAX_HITS, "operating/sizing#disk-space-for-a-restore")
+    assert "A restore loads the last snapshot" in found[0][1]
+    assert all(manual.read(reference) for reference, _ in found)
+
+
+@pytest.mark.parametrize(
+    ("question", "section"),
+    [
+        ("My TLS certificates expire next week; how do I renew them?", "operating/tls#renewal"),
+        ("What happens when a node's disk fills up?", "reference/node-errors#full-disk"),
+        ("Does redis_exporter work, and which fields of INFO are real?", "reference/info#info-and-memory"),
+    ],
+)
+def test_question_in_plain_words_finds_its_section(question: str, section: str) -> None:
+    assert section in [each.reference for each in best_sections(question)[:3]]
+
+
+@pytest.fixture
+def small_manual(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(manual, "_PACKAGE", tmp_path / "src" / "comity")
+    (tmp_path / "docs").mkdir()
+    text = "# Page\n\nIt is not near.\n\n## Keys\n\nA node **rotates** its [`key`](hidden.md).\n"
+    (tmp_path / "docs" / "page.md").write_text(text)
+
+
+@pytest.mark.usefixtures("small_manual")
+def test_search_stems_words_and_ignores_markup() -> None:
+    assert best_sections("Is it rotating?") == [("page#keys", "A node rotates its key.")]
+    with pytest.raises(CommandError, match="no section"):
+        best_sections("hidden")
+
+
+@pytest.mark.usefixtures("small_manual")
+@pytest.mark.parametrize(
+    "syntax", ['"', "NOT", "NEAR(", "heading:", "-", "^", "*", "';--", "_", "\0", "\udcff", "é"]
+)
+def test_search_takes_query_syntax_as_text(syntax: str) -> None:
+    assert "page#keys" in [each.reference for each in best_sections(f"{syntax} rotate {syntax}")]
 
 
 @pytest.mark.parametrize(
     ("words", "exit_code", "advice"),
     [
-        (["--search", "disk (xyzzy"], 1, "fewer words"),
+        (["--search", "(xyzzy"], 1, "other words"),
         (["--search", " "], 1, "no section"),
         (["tls", "--search", "disk"], 2, "not both"),
     ],

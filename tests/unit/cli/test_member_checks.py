@@ -71,19 +71,30 @@ def test_removal_of_a_down_node_asks_only_if_a_keyspace_is_lost(monkeypatch, cap
     monkeypatch.setattr(member_checks, "query_machines", lambda _: {1: "a", 2: "b", 3: "a"})
     cluster.kill(2)
     cluster.run(3000)
-    assert remove(2) == 1
+    assert (remove(2), sent[0][1]["accept_loss"]) == (1, False)
     assert "machine a has 2 of the 2 voters" in capsys.readouterr().err
     cluster.start(2)
     cluster.run(3000)
     assert member_checks.removal_losses(3, leader_among(seen(), "default"), seen()) == []
     cluster.kill(3)
     cluster.run(3000)
-    assert remove(3) == 1  # A script is only warned.
+    with pytest.raises(typer.Exit):  # A script has not agreed.
+        remove(3)
     said = capsys.readouterr().err
-    assert ("warning" in said, "'alone" in said, "'orders" in said) == (True, True, False)
+    assert ("--yes" in said, "'alone" in said, "'orders" in said, sent) == (True, True, False, [])
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
     with pytest.raises(typer.Exit):
         remove(3)
     assert sent == []
-    assert remove(3, yes=True) == 1
+    assert (remove(3, yes=True), sent[0][1]["accept_loss"]) == (1, True)
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
+    assert (remove(3), sent[0][1]["accept_loss"]) == (1, True)
+
+    def unreachable(_):
+        raise OSError("no answer")
+
+    monkeypatch.setattr(member_checks, "query_keyspaces", unreachable)
+    with pytest.raises(typer.Exit):
+        remove(3)
+    assert ("cannot check" in capsys.readouterr().err, sent) == (True, [])

@@ -1,4 +1,4 @@
-"""Option names are consistent across commands, and deprecated names still work."""
+"""Option names are consistent across commands, and removed names are refused."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import pytest
 from tests.support.cli_output import run_cli
 from typer.main import get_command
 
-from comity.cli.deprecated_options import RENAMED_OPTIONS, rewrite_arguments
 from comity.cli.main import COMMANDS, SECTIONS, application
 from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.redis_connection import resolve_url, url_argument
@@ -47,51 +46,28 @@ def test_option_names_are_consistent_across_commands() -> None:
 @pytest.mark.slow
 def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
-    silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new exercise"}
+    silent = {
+        "up",
+        "down",
+        "serve",
+        "etcd",
+        "kill",
+        "rebuild",
+        "debug bundle",
+        "new protocol",
+        "new exercise",
+    }
     silent |= {f"keyspace {word}" for word in ("alter", "attach", "create", "drop", "isolate", "lead")}
-    silent |= {"cli", "manual"}  # They print replies and Markdown.
+    silent |= {"cli", "manual", "encryption-keys cluster-key"}  # They print replies, Markdown and a key.
     changes = {f"member {word}" for word in ("add", "update", "promote", "remove", "transfer")}
     changes |= {f"certs {word}" for word in ("issue", "renew", "revoke")} | {"init", "encryption-keys rotate"}
     changes |= {f"config {word}" for word in ("reset", "set", "undo")} | {"upgrade finalize", "fix-clock"}
     changes |= {f"user {word}" for word in ("add", "password", "remove")} | {"token issue", "token revoke"}
     changes |= {f"charter {word}" for word in ("amend", "apply", "create", "upgrade")}
     changes |= {f"backup {word}" for word in ("start", "run", "stop")}
-    changes |= {"login", "logout"}
+    changes |= {"login", "logout", "upgrade backend", "upgrade hold", "upgrade resume"}
     changes |= {name for name, _ in every_command() if name.startswith("deploy ")}
     assert reporting == {name for name, _ in every_command()} - silent - changes - {"audit verify", "changes"}
-
-
-@pytest.mark.parametrize(
-    ("command", "words", "now"),
-    [
-        ("explain", "carts --node a:1 --level=session", "carts --url a:1 --consistency session"),
-        ("status", "--admin a:1,b:1 --json", "--url admin://a:1,b:1 --json"),
-        ("member", "remove 3 --admin a:1", "remove 3 --url admin://a:1"),
-        ("bench", "--port 7600 --size 3", "--size 3 --url redis://127.0.0.1:7600"),
-        ("bench", "--host a --port=1", "--url redis://a:1"),
-        ("measure", "--all --json figures.json", "--all --output figures.json"),
-        ("measure", "--json carts", "--json carts"),
-        ("serve", "--node 1 --admin a:1", "--node 1 --admin a:1"),
-        ("serve", "--joining --invitation=t --key-file f", "--joining --join-token t --cluster-key-file f"),
-        ("up", "--no-watch --nodes 1 --watch", "--no-probe --nodes 1 --probe"),
-        ("alerts", "--hear slow-disk", "--unsilence slow-disk"),
-        ("member", "move 3 a:1 a:2", "update 3 a:1 a:2"),
-        ("explain", "-- --level", "-- --level"),
-        ("explain", "carts --level", "carts --consistency"),
-    ],
-)
-def test_deprecated_names_are_rewritten(command: str, words: str, now: str) -> None:
-    assert rewrite_arguments(command, words.split()) == now.split()
-
-
-@pytest.mark.slow
-def test_deprecated_names_map_to_existing_options() -> None:
-    commands = dict(every_command())
-    for name, names in RENAMED_OPTIONS.items():
-        one = next(command for full, command in commands.items() if full.split()[0] == name)
-        options = {option for each in one.params for option in each.opts}
-        assert set(names.values()) <= options
-        assert not set(names) & options
 
 
 @pytest.mark.parametrize(
@@ -177,30 +153,26 @@ def test_help_imports_no_command() -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    "words",
     [
-        ("keys", "encryption-keys"),
-        ("watch", "probe"),
-        ("member move", "member update"),
-        ("keys change", "encryption-keys rotate"),
-        ("new sheet", "new exercise"),
+        *("keys", "watch", "member move", "encryption-keys change", "new sheet", "alerts --hear=x"),
+        *("up --watch", "up --no-watch", "serve --invitation=x", "serve --key-file=x", "status --admin=x"),
+        *("member list --admin=x", "bench --host=x", "bench --port=1", "keyspace list --node=x"),
+        *("explain --node=x", "explain --level=x", "measure --node=x", "measure --level=x"),
     ],
 )
-def test_old_command_names_are_hidden_aliases(capsys: pytest.CaptureFixture[str], old: str, new: str) -> None:
-    code, out, _ = run_cli(capsys, *old.split(), "--help")
-    assert code == 0
-    assert out.startswith(f"Usage: comity {new} ")
-    *group, name = old.split()
-    assert f"\n  {name}  " not in run_cli(capsys, *group, "--help")[1]
+def test_removed_command_or_option_exits_with_2(capsys: pytest.CaptureFixture[str], words: str) -> None:
+    code, out, err = run_cli(capsys, *words.split(), "--help")
+    assert (code, out) == (2, "")
+    assert "No such" in err
 
 
-@pytest.mark.parametrize("flag", ["--join-token", "--invitation"])
-def test_serve_takes_the_join_token_by_either_flag(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, flag: str
+def test_serve_takes_the_join_token(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: dict[str, Any] = {}
     monkeypatch.setattr("comity.cli.serve._serve", lambda config, flags, *_: given.update(flags))
-    assert run_cli(capsys, "serve", flag, "secret")[0] == 0
+    assert run_cli(capsys, "serve", "--join-token", "secret")[0] == 0
     assert given["invitation"] == "secret"
 
 

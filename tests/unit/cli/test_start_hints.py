@@ -62,3 +62,11 @@ def test_member_add_without_tls_prints_a_token_if_the_cluster_has_users(monkeypa
     monkeypatch.setattr(member, "current", Login)
     member.add(4, "h4:2", "h4:1")
     assert ("--join-token T" in capsys.readouterr().out) == has_users
+
+
+def test_restore_beside_the_secrets_of_a_secure_cluster_starts_it_with_tls(tmp_path):
+    (tmp_path / "secrets").mkdir()
+    (tmp_path / "secrets" / "disk.key").touch()
+    start, *rest = restore._start_hint(tmp_path, "comity", "", has_users=True).splitlines()
+    assert start.endswith(" --secure")
+    assert "for TLS" not in "".join(rest)

@@ -70,7 +70,7 @@ def test_every_node_has_a_row_and_unreachable_node_exits_1(
     code, out, err = run(capsys, monkeypatch, seen)
     assert (code, err) == (1, "")
     verdict, table = out.split("\n\n")
-    _, _, leads, waits, away, others = table.splitlines()
+    _, _, leads, waits, away, _, others = table.splitlines()
     assert leads.split() == ["1", "192.168.100.1:16379", "leader", "12", "1234567", "0", "10000"]
     assert waits.split() == ["2", "192.168.100.2:16379", "pre-candidate", "12", "1000000", "234567", "10000"]
     assert away.split() == ["3", "192.168.100.3:16379", "unreachable", "-", "-", "-", "-"]
@@ -119,7 +119,7 @@ def test_shards_are_not_listed_as_keyspaces(
     shards = {name: {"protocol": "raft"} for name in ("orders:2", "carts:10", "carts:5", "carts:6")}
     seen = [node(1, "leader", 5, elsewhere=shards)]
     lines = run(capsys, monkeypatch, seen, "--keyspace", keyspace)[1].split("\n\n")[1].splitlines()
-    assert (lines[0], lines[3:]) == (f"{title}, raft", footer)
+    assert (lines[0], lines[4:]) == (f"{title}, raft", footer)
     error = run(capsys, monkeypatch, seen, "--keyspace", "cart")[2]
     assert error.endswith("available keyspaces: carts, default, orders\n")
 

@@ -11,7 +11,7 @@ from tests.support.memory_client import OK, Client, started
 
 from comity.cli import member, status
 from comity.cli.main import main
-from comity.keyspaces import migrations
+from comity.formats.versions import FLOOR
 from comity.observe.log import level_of
 from comity.ops import keyspace_status, node_status, redis_connection, settled
 
@@ -40,10 +40,8 @@ class MemoryRedis:
         reply = Client(self.site.cluster, self.node)(words, within_ms=20_000)
         if isinstance(reply, str):
             return redis.ResponseError(reply.removeprefix("ERR "))
-        if words == ("COMITY.STATUS",) and self.site.is_earlier_release:
-            found = json.loads(reply)
-            found["catalogue"] = {key: found["catalogue"][key] for key in ("version", "settings")}
-            return json.dumps(found)
+        if words == ("COMITY.STATUS",) and self.node in self.site.edits:
+            return json.dumps(self.site.edits[self.node](json.loads(reply)))
         return (
             [[word.decode() for word in row] for row in reply] if isinstance(reply, list) else reply.decode()
         )
@@ -73,14 +71,15 @@ class Site:
 
     def __init__(self, monkeypatch, capsys):
         self.cluster, self.capsys = started(), capsys
-        self.is_earlier_release = False
+        self.edits = {}
+        """By node, a function that changes its status."""
         self.later = None
         """Called once, after a command has waited for `later_s`."""
         self.later_s = self.waited_s = 0
         clock = SimpleNamespace(monotonic=lambda: self.cluster.now_ns / 1e9, sleep=self._sleep)
         for module in (keyspace_status, member, settled, status):
             monkeypatch.setattr(module, "time", clock)
-        for module in (keyspace_status, node_status, redis_connection, settled):
+        for module in (keyspace_status, node_status, redis_connection):
             monkeypatch.setattr(module, "connect", lambda address, *_: MemoryRedis(self, int(address[-1])))
         monkeypatch.setattr(node_status, "MAX_CONCURRENT_QUERIES", 1)
         monkeypatch.setenv("COMITY_URL", URL)
@@ -120,22 +119,16 @@ def site(monkeypatch, capsys):
     return Site(monkeypatch, capsys)
 
 
-@pytest.fixture(params=["this release", "earlier release"])
-def any_site(request, site):
-    site.is_earlier_release = request.param == "earlier release"
-    return site
-
-
-def test_status_waits_for_a_member_and_its_migration(any_site):
-    any_site.block_creations()
-    code, _, err = any_site.run("status --wait --timeout 3s")
+def test_status_waits_for_a_member_and_its_migration(site):
+    site.block_creations()
+    code, _, err = site.run("status --wait --timeout 3s")
     assert code == 1
     assert err.endswith("not settled after 3 s:\n  node 3 is unreachable\n  keyspace 'stuck' is creating\n")
-    any_site.restart_node_after(3)
-    code, out, err = any_site.run("status --wait")
+    site.restart_node_after(3)
+    code, out, err = site.run("status --wait")
     assert (code, err.splitlines()[0]) == (0, "waiting: node 3 is unreachable")
     assert "other keyspaces: stuck" in out
-    assert any_site.run("status --wait --timeout 0 --json")[0] == 0
+    assert site.run("status --wait --timeout 0 --json")[0] == 0
 
 
 def test_status_waits_for_a_cluster_that_is_not_running_yet(site):
@@ -153,30 +146,29 @@ def test_status_rejects_options_that_would_have_no_effect(site, options):
 
 
 @pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
-def test_keyspace_wait_ignores_a_down_node_and_a_stuck_keyspace(any_site, mode):
+def test_keyspace_wait_ignores_a_down_node_and_a_stuck_keyspace(site, mode):
     for name in "jk":
         assert (
-            any_site.run(f"keyspace create {name} --replication {mode} --replicas 2 --nodes 1,2 --wait")[0]
-            == 0
+            site.run(f"keyspace create {name} --replication {mode} --replicas 2 --nodes 1,2 --wait")[0] == 0
         )
-    any_site.block_creations()
+    site.block_creations()
     for change in ("drop k --delete", "alter j --shards 2", "alter j --replicas 3 --nodes any"):
-        code, _, err = any_site.run(f"keyspace {change} --wait")
+        code, _, err = site.run(f"keyspace {change} --wait")
         assert (code, err) == (0, ""), f"{change}: {err}"
 
 
-def test_keyspace_wait_includes_the_move_of_replicas(any_site):
-    assert any_site.run("keyspace create k --replicas 1 --nodes 1 --wait")[0] == 0
-    assert any_site.run("keyspace alter k --nodes 2 --wait") == (0, "altered: k\n", "")
-    view = json.loads(any_site.call("KEYSPACE INFO k"))["view"]
+def test_keyspace_wait_includes_the_move_of_replicas(site):
+    assert site.run("keyspace create k --replicas 1 --nodes 1 --wait")[0] == 0
+    assert site.run("keyspace alter k --nodes 2 --wait") == (0, "altered: k\n", "")
+    view = json.loads(site.call("KEYSPACE INFO k"))["view"]
     assert (view["nodes"], view["joining"], view["outgoing"]) == ([2], [], [])
 
 
-def test_keyspace_wait_outlasts_its_patience_while_the_change_is_queued(any_site):
-    any_site.block_creations()
-    any_site.restart_node_after(keyspace_status.PATIENCE_S + 2)
-    assert any_site.run("keyspace create k --replicas 2 --wait")[0] == 0
-    assert json.loads(any_site.call("KEYSPACE INFO k"))["state"] == "active"
+def test_keyspace_wait_outlasts_its_patience_while_the_change_is_queued(site):
+    site.block_creations()
+    site.restart_node_after(keyspace_status.PATIENCE_S + 2)
+    assert site.run("keyspace create k --replicas 2 --wait")[0] == 0
+    assert json.loads(site.call("KEYSPACE INFO k"))["state"] == "active"
 
 
 def test_keyspace_wait_ends_with_a_note_if_only_a_fault_remains(site):
@@ -187,22 +179,22 @@ def test_keyspace_wait_ends_with_a_note_if_only_a_fault_remains(site):
     assert err.startswith("note: the change is made, but node 1 is not ready: it cannot serve 'k'")
 
 
-def test_keyspace_wait_ends_with_a_note_if_a_broken_link_stops_the_move_of_replicas(any_site):
-    old, new = sorted({1, 2, 3} - {any_site.cluster.elect()})
-    assert any_site.run(f"keyspace create k --replicas 1 --nodes {old} --wait")[0] == 0
-    any_site.cluster.cut = {(old, new), (new, old)}
-    any_site.cluster.hosts[old].peers.link_down(new, refused=False)
-    any_site.cluster.hosts[new].peers.link_down(old, refused=False)
-    code, _, err = any_site.run(f"keyspace alter k --nodes {new} --wait")
+def test_keyspace_wait_ends_with_a_note_if_a_broken_link_stops_the_move_of_replicas(site):
+    old, new = sorted({1, 2, 3} - {site.cluster.elect()})
+    assert site.run(f"keyspace create k --replicas 1 --nodes {old} --wait")[0] == 0
+    site.cluster.cut = {(old, new), (new, old)}
+    site.cluster.hosts[old].peers.link_down(new, refused=False)
+    site.cluster.hosts[new].peers.link_down(old, refused=False)
+    code, _, err = site.run(f"keyspace alter k --nodes {new} --wait")
     assert (code, f"node {old} has no link to node {new}" in err) == (0, True), err
-    assert any_site.run("keyspace create j --replicas 1 --nodes 1 --wait")[::2] == (0, "")
+    assert site.run("keyspace create j --replicas 1 --nodes 1 --wait")[::2] == (0, "")
 
 
-def test_keyspace_wait_fails_if_the_creation_is_cancelled_after_its_reply(any_site):
-    assert any_site.call("HSET k:unfit f v") == 1
-    any_site.block_creations()
-    any_site.restart_node_after(1)
-    code, out, err = any_site.run("keyspace create k --replication quorum --wait")
+def test_keyspace_wait_fails_if_the_creation_is_cancelled_after_its_reply(site):
+    assert site.call("HSET k:unfit f v") == 1
+    site.block_creations()
+    site.restart_node_after(1)
+    code, out, err = site.run("keyspace create k --replication quorum --wait")
     assert (code, out) == (1, "")
     assert f"the creation of keyspace 'k' was cancelled: {UNFIT}" in err
 
@@ -231,13 +223,32 @@ def test_cancelled_alter_is_reported_until_the_next_change(site, dismissal):
     check_reports(site, f"the last change of keyspace 'k' was cancelled: {UNFIT}", dismissal, [])
 
 
-@pytest.mark.parametrize("option", ["--wait", "--no-wait"])
-def test_drop_succeeds_although_an_earlier_release_keeps_the_cancellation(site, monkeypatch, option):
-    assert site.run("keyspace create k --wait")[0] == 0
-    assert site.call("HSET k:unfit f v") == 1
-    assert site.run("keyspace alter k --replication quorum --wait")[0] != 0
-    monkeypatch.setattr(migrations, "without_error", lambda catalogue, _: catalogue)
-    assert site.run(f"keyspace drop k --keep {option}") == (0, "dropped: k\n", "")
+def too_old(status):
+    return status | {"version": "0.7.0", "format": FLOOR - 1, "newest_format": FLOOR - 1}
+
+
+def without_formats_or_members(status):
+    return {name: status[name] for name in ("node", "ready", "groups", "catalogue")} | {"version": "0.1.0"}
+
+
+@pytest.mark.parametrize(
+    ("edits", "text"),
+    [
+        ({2: too_old}, "node 2 runs comity 0.7.0, which is too old"),
+        (dict.fromkeys((1, 2, 3), without_formats_or_members), "runs comity 0.1.0, which is too old"),
+    ],
+)
+def test_node_before_the_previous_release_is_named_and_not_reported_as_down(site, edits, text):
+    site.edits = edits
+    for line in ("status", "status --wait", "member list", "keyspace list", "scrub", "upgrade status"):
+        code, out, err = site.run(line)
+        assert (code, out, text in err) == (2, "", True), (line, err)
+    assert all(each.status for each in node_status.query_members(URL, any_release=True))
+
+
+def test_node_of_the_previous_release_is_accepted_before_its_own_finalization(site):
+    site.edits = dict.fromkeys((1, 2, 3), lambda status: too_old(status) | {"newest_format": FLOOR})
+    assert site.run("member list")[0] == 0
 
 
 def check_reports(site, text, dismissal, failing):

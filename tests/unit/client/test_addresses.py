@@ -5,11 +5,13 @@ from decimal import Decimal
 
 import pytest
 import redis
+import redis.asyncio
 
 from comity import AsyncClient, Client
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
+POOLS = [(Client, redis.ConnectionPool), (AsyncClient, redis.asyncio.ConnectionPool)]
 
 
 def target(client):
@@ -138,32 +140,54 @@ def test_argument_that_cannot_work_is_rejected_with_the_right_form(kind, given, 
     [
         ({"nodes": ["one", "two"], "port": 7001}, "port"),
         ({"nodes": ["one:1"], "host": "two"}, "host"),
-        ({"ssl_ca_certs": "ca.crt"}, "ssl_ca_certs"),
+        ({"ssl_ca_certs": "ca.crt", "ssl": False}, "ssl_ca_certs"),
+        ({"ssl_cert_reqs": "none"}, "ssl_cert_reqs"),
+        ({"unix_socket_path": "comity.sock", "ssl_ca_certs": "ca.crt"}, "ssl_ca_certs"),
         ({"unix_socket_path": "comity.sock", "port": 7001, "ssl": True}, "port, ssl"),
     ],
 )
-def test_argument_without_effect_causes_a_warning(kind, given, ignored):
-    with pytest.warns(UserWarning, match=f"ignores {ignored}, because"):
+def test_argument_without_effect_is_rejected(kind, given, ignored):
+    with pytest.raises(ValueError, match=f"{ignored} would have no effect"):
         kind(**given)
 
 
-@both_clients
-@pytest.mark.parametrize("name", ["ssl", "decode_responses"])
-def test_switch_that_is_the_text_false_causes_a_warning(kind, name):
-    kind(**{name: "true"})
-    with pytest.warns(UserWarning, match=f"pass {name}=False"):
-        kind(**{name: "False"})
+def uses_tls(client):
+    return "SSL" in client.connection_pool.connection_class.__name__
 
 
 @both_clients
-def test_keyword_that_a_url_overrides_causes_a_warning(kind):
-    assert target(kind.from_url("redis://one:1/2", db=2)) == ("one", 1, 2)
-    with pytest.warns(UserWarning, match="ignores db, because the URL"):
-        assert target(kind.from_url("redis://one:1/2", db=3)) == ("one", 1, 2)
+@pytest.mark.parametrize("name", ["ssl_ca_certs", "ssl_ca_data", "ssl_certfile"])
+def test_certificate_selects_tls(kind, name):
+    assert uses_tls(kind(**{name: "a.crt"}))
+    assert uses_tls(kind.from_url("redis://one:1", **{name: "a.crt"}))
+    assert not uses_tls(kind(**{name: None}, ssl_cert_reqs="required"))
 
 
-def test_keyword_that_a_pool_overrides_causes_a_warning():
-    pool = redis.ConnectionPool(db=2)
-    Client(connection_pool=pool, db=2)
-    with pytest.warns(UserWarning, match="ignores decode_responses, ssl, because"):
-        Client(connection_pool=pool, decode_responses=True, ssl=True)
+@both_clients
+@pytest.mark.parametrize(("text", "meaning"), [("true", True), ("False", False), ("0", False)])
+def test_switch_may_be_text(kind, text, meaning):
+    client = kind(ssl=text, decode_responses=text)
+    assert (uses_tls(client), client.get_encoder().decode_responses) == (meaning, meaning)
+    with pytest.raises(ValueError, match="ssl"):
+        kind(ssl="maybe")
+
+
+@both_clients
+@pytest.mark.parametrize("given", [{"db": 0}, {"port": 2}, {"password": "other"}, {"ssl": False}], ids=str)
+def test_keyword_that_contradicts_the_url_is_rejected(kind, given):
+    assert target(kind.from_url("rediss://:secret@one:1/2", db=2, port="1", password=None)) == ("one", 1, 2)
+    with pytest.raises(ValueError, match="two values"):
+        kind.from_url("rediss://:secret@one:1/2", **given)
+
+
+@pytest.mark.parametrize(("kind", "pool_class"), POOLS)
+@pytest.mark.parametrize(
+    "given",
+    [{"db": 0}, {"decode_responses": True}, {"ssl": True}, {"ssl_ca_certs": "ca.crt"}, {"client_name": "a"}],
+    ids=str,
+)
+def test_keyword_that_contradicts_the_pool_is_rejected(kind, pool_class, given):
+    pool = pool_class(db=2)
+    kind(connection_pool=pool, db=2, ssl=False, password=None)
+    with pytest.raises(ValueError, match=f"{min(given)} would have no effect"):
+        kind(connection_pool=pool, **given)

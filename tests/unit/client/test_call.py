@@ -6,9 +6,9 @@ import pytest
 import redis
 
 from comity.client.call import Call
-from comity.client.commands import CommandRouter
+from comity.client.commands import CommandInfo, CommandRouter, Request
 from comity.client.request_ids import RequestIds
-from comity.client.topology import ClusterTopology
+from comity.client.topology import ClusterTopology, Keyspace
 from comity.node.auth.acl import LEASE_EXPIRED
 from comity.node.clients.wording import reworded
 from comity.node.runtime import errors
@@ -55,3 +55,13 @@ def test_rest_of_a_transaction_in_a_plain_pipeline_is_not_retried_without_its_st
     assert not is_retried(["MULTI", "INCR a", "INCR b", "EXEC"], [b"OK", down, down, down])
     assert not is_retried(["WATCH a", "GET a"], [b"OK", down])
     assert is_retried(["PING", "INCR a", "INCR b"], [b"PONG", down, down])
+
+
+def test_unordered_writes_are_retried_with_their_ids_after_a_later_one_has_run():
+    members, numbers = ClusterTopology([("127.0.0.1", 1)], "round-robin", ""), RequestIds()
+    info, keyspace = CommandInfo(takes_request_id=True), Keyspace(logged=True)
+    call = Call([Request(("INCR", key), info, [key], keyspace, 0, True) for key in (b"a", b"b", b"c")])
+    call.is_ordered = False
+    sent = call.commands_to_send(numbers)
+    assert call.on_replies([1, redis.ResponseError("TRYAGAIN nothing was done"), 1], numbers, members)
+    assert (call.commands_to_send(numbers), call.outcome_unknown) == (sent[1:], True)

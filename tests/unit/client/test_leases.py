@@ -6,7 +6,7 @@ import threading
 
 import pytest
 import redis
-from tests.support.lease_cluster import HOUR_MS, LeaseCluster
+from tests.support.lease_cluster import LeaseCluster
 from tests.support.waiting import async_until
 
 from comity.client import leases, runtimes
@@ -90,7 +90,7 @@ def test_renewal_continues_after_an_error_and_notices_a_lost_lease(form, monkeyp
         client.errors.append(redis.ResponseError("TRYAGAIN"))
         await async_until(lambda: client.scripts >= 6 and lease.held)
         with client.lock:
-            client.node.step_clock(HOUR_MS)
+            client.node.call("DEL {job}.0")
         await async_until(lambda: not lease.held)
         with pytest.raises(NotHeldError):
             await done(lease.release())

@@ -32,3 +32,11 @@ def test_search_pipeline_is_executed_like_the_clients_own(kind):
     pipeline = kind().ft("books").pipeline(transaction=False)
     assert isinstance(pipeline, PipelineMixin)
     assert pipeline.index_name == "books"
+
+
+@pytest.mark.parametrize("kind", [comity.Client, comity.AsyncClient])
+@pytest.mark.parametrize("module", ["json", "ft", "ts"])
+@pytest.mark.parametrize("options", [{}, {"unix_socket_path": "unused"}], ids=["failover", "plain"])
+def test_no_module_has_a_pipeline_that_would_repeat_writes(kind, module, options):
+    client = kind(**options)
+    assert type(getattr(client, module)().pipeline()).execute is type(client.pipeline()).execute

@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 import pytest
 
-from comity.checkers import Event, EventType, HistoryBuilder, Status, check_history
+from comity.checkers import Event, EventType, HistoryBuilder, Limits, Register, Status
+from comity.checkers.linearizability import check
 from comity.explorer import Result
 from comity.explorer.checker import (
     ANSWERED,
@@ -40,7 +41,7 @@ def test_monitor_and_checker_agree_on_linearizability() -> None:
                 monitor = monitor.after(Call(operation, stage, value))
             except Violation:
                 valid = False
-        assert (check_history(history.build(), "register").status is Status.VALID) == valid, seed
+        assert (check(history.build(), Register(), Limits()).status is Status.VALID) == valid, seed
         broken += not valid
     assert 20 < broken < 280
 

@@ -131,7 +131,7 @@ def test_misspelt_message_in_guide_is_reported_and_drawn(run: Run, tmp_path: Pat
 
     (file := tmp_path / "plain.py").write_text(source + "Lock.spec = None")
     code, out = run(str(file))
-    assert code == 0
+    assert code == 4
     assert "  Message 'token' never changed a state nor caused a send.\n" in out
 
 
@@ -266,7 +266,7 @@ class Idle(Model):
     {method}
 MODEL = Idle()
 """)
-    code, out = run(f"{tmp_path}/idle.py")
+    code, out = run(f"{tmp_path}/idle.py --timeouts 0")
     assert code == 4
     assert "no step is possible" in out
     assert "timeouts (--timeouts 0)" in out

@@ -165,7 +165,7 @@ def tables(draw: st.DrawFn) -> Table:
         if random.random() < chance
     }
     costs = random.choices(["operations", "timeouts", "timeouts", "crashes", "crashes", "duplicates"], k=2)
-    bounds = Bounds(nodes, operations=0)._replace(**{cost: costs.count(cost) for cost in costs})
+    bounds = Bounds(nodes, 0, crashes=0, timeouts=0)._replace(**{cost: costs.count(cost) for cost in costs})
     if bounds.crashes:  # A crash would end a pending operation, which the reference does not track.
         bounds = bounds._replace(operations=0)
     return Table(rules, bounds, first_state=random.choice([0, 0, 1]))
@@ -173,11 +173,13 @@ def tables(draw: st.DrawFn) -> Table:
 
 def compare(model: Table, ordered: bool, depth: int) -> None:
     reference = Reference(model, ordered)
+    ignores_all = bool(reference.sent) and not reference.effective
     stuck: dict[tuple[int, ...], int] = {}
     for world, distance in reference.distances.items():
         if reference.is_stuck(world):
             stuck.setdefault(world.states, distance)
     moves = any(reference.steps(reference.start))
+    passed = "held" if moves and not ignores_all else "nothing tested"
 
     every = list(product(STATES, repeat=model.bounds.nodes))
     exact = {str(goal): lambda states, goal=goal: tuple(states.values()) == goal for goal in every}
@@ -192,7 +194,7 @@ def compare(model: Table, ordered: bool, depth: int) -> None:
         result = explore(model)
         assert result.reached == expected
         assert result.ignored_kinds == reference.ignored_kinds
-        verdict = "held" if len(expected) == len(every) else "unreachable"
+        verdict = passed if len(expected) == len(every) else "unreachable"
         assert result.verdict == (verdict if moves else "nothing tested")
     cut = explore(model, depth=depth)
     assert cut.verdict == "undecided" or (cut.verdict, cut.reached) == (result.verdict, expected)
@@ -206,7 +208,7 @@ def compare(model: Table, ordered: bool, depth: int) -> None:
         )
         result = explore(model)
         if wrong is None:
-            assert result.verdict == ("held" if moves else "nothing tested")
+            assert result.verdict == passed
         else:
             assert (result.verdict, len(result.counterexample)) == ("deadlock", stuck[wrong])
             end = reference.replay(result.counterexample)

@@ -11,6 +11,7 @@ import pytest
 from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.alone import alone
 
 from comity.formats.errors import FrameError
 from comity.formats.frames import (
@@ -137,6 +138,7 @@ def test_arbitrary_body_with_valid_checksum_raises_only_frame_error(body: bytes)
         assert isinstance(content, bytes)
 
 
+@alone
 def test_frame_with_too_many_messages_is_rejected_before_decoding() -> None:
     at_limit: list[Message] = [(0, 0, b"")] * MAX_MESSAGES
     assert FrameParser().feed(encode_frame(at_limit)) == [at_limit]
@@ -150,6 +152,7 @@ def test_frame_with_too_many_messages_is_rejected_before_decoding() -> None:
         tracemalloc.stop()
 
 
+@alone
 def test_declared_message_count_does_not_allocate_memory() -> None:
     body = bytes.fromhex("dc ffff 93 01 01 c400")
     data = len(body).to_bytes(4, "big") + crc32c(body).to_bytes(4, "big") + body

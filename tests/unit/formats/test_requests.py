@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from tests.support.alone import alone
 from tests.support.malformed_requests import REFUSED, array
 from tests.unit.formats.reference_parser import read_requests
 
@@ -254,6 +255,7 @@ def peak_memory(chunks: list[bytes], parser: RequestParser) -> int:
     ],
 )
 @pytest.mark.parametrize("size", [1, 3, 7, 1000])
+@alone
 def test_declared_length_does_not_allocate_memory(header: bytes, size: int) -> None:
     parser = RequestParser()
     chunks = [header[at : at + size] for at in range(0, len(header), size)]
@@ -261,6 +263,7 @@ def test_declared_length_does_not_allocate_memory(header: bytes, size: int) -> N
     assert parser.pending_bytes <= len(header)
 
 
+@alone
 def test_nested_arrays_take_memory_in_proportion_to_their_bytes() -> None:
     for one in (b"*1\r\n", b"*9\r\n", b"*1\r\n*0\r\n", b"*2\r\n$0\r\n\r\n"):
         data = one * (65536 // len(one))
@@ -362,6 +365,7 @@ def test_a_long_line_byte_by_byte_is_searched_once_per_byte() -> None:
     assert str(parser.error) == "Protocol error: too big inline request"
 
 
+@alone
 def test_rejected_request_is_freed() -> None:
     parser = RequestParser()
     gc.collect()
@@ -375,6 +379,7 @@ def test_rejected_request_is_freed() -> None:
     assert str(parser.error) == "Protocol error: expected '$', got ':'"
 
 
+@alone
 def test_memory_is_freed_after_large_request() -> None:
     parser = RequestParser()
     data = array(b"SET", b"k", b"v" * (4 << 20))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from comity.formats.versions import WITH_SHARDS
+from comity.formats.versions import FLOOR
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import EMPTY, MAX_KEYSPACES, Catalogue, DesiredState, KeyspaceError
 from comity.placement import WHOLE, Shards
@@ -15,7 +15,7 @@ DESIRED = DesiredState(replication="raft", level="linearizable", replicas=1)
 
 def full() -> Catalogue:
     """Return a catalogue at the keyspace limit, with half of the keyspaces created and half pending."""
-    catalogue = msgspec.structs.replace(EMPTY, format=WITH_SHARDS)
+    catalogue = msgspec.structs.replace(EMPTY, format=FLOOR)
     half = MAX_KEYSPACES // 2
     placed = {f"there{number}": Shards(WHOLE, (b"",), (number,)) for number in range(half)}
     catalogue = msgspec.structs.replace(catalogue, shards=placed)
@@ -46,9 +46,7 @@ def test_only_latest_keyspace_errors_are_kept() -> None:
 
 
 def test_aborting_migration_keeps_newer_desired_state() -> None:
-    catalogue = migrations.with_desired_state(
-        msgspec.structs.replace(EMPTY, format=WITH_SHARDS), "k", DESIRED
-    )
+    catalogue = migrations.with_desired_state(msgspec.structs.replace(EMPTY, format=FLOOR), "k", DESIRED)
     catalogue = migrations.begin(catalogue, "k", lambda _: [1], {})
     gone = msgspec.structs.replace(DESIRED, drop=True)
     catalogue = migrations.abort(migrations.with_desired_state(catalogue, "k", gone), "k", "why")

@@ -59,12 +59,12 @@ def test_every_link_resolves(page: str) -> None:
         assert (path.parent / link).resolve().is_file(), link
 
 
-def test_every_protocol_has_a_section_linking_to_its_readme() -> None:
-    guide, reference = read("concepts/consistency.md"), read("reference/modes.md")
+def test_every_protocol_has_a_section_and_a_readme() -> None:
+    guide, protocols = read("concepts/consistency.md"), Path(__file__).parents[3] / "src/comity/protocols"
+    assert "`src/comity/protocols/`" in read("reference/modes.md")
     for name in WITH_GUARANTEES:
         assert f"### {name}\n" in guide
-        assert f"### {name}\n" in reference
-        assert f"protocols/{name.replace('-', '_')}/README.md" in reference
+        assert (protocols / name.replace("-", "_") / "README.md").is_file()
 
 
 def test_every_default_guarantee_names_a_test_and_every_named_test_exists() -> None:

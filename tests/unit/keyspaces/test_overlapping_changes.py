@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from comity.formats.versions import SUPPORTED, WITH_DATABASES
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import EMPTY, ENGINE, DatabaseSwap, DesiredState, KeyspaceError, ShardRange
 
@@ -58,11 +58,6 @@ def test_keyspace_cannot_be_created_while_database_0_is_being_swapped():
     assert may_begin(replace(NEW, swap=DatabaseSwap("request", 1, 2, ())), "k")
     with pytest.raises(KeyspaceError, match="SWAPDB"):
         begun(replace(NEW, swap=DatabaseSwap("request", 1, 0, ())), "k")
-
-
-def test_database_cannot_be_created_before_its_format():
-    with pytest.raises(KeyspaceError, match="finalize"):
-        begun(replace(NEW, format=WITH_DATABASES - 1), ":db1")
 
 
 @pytest.mark.parametrize("drop", [False, True])

@@ -18,7 +18,7 @@ KINDS: list[tuple[str, dict[str, Any]]] = [
     ("primary-backup", {"reads": "lease"}),
     ("primary-backup", {"mode": "async"}),
     ("chain", {}),
-    ("chain", {"reads": "confirm"}),
+    ("chain", {"reads": "lease"}),
     ("paxos", {}),
     ("quorum", {}),
     ("quorum", {"r": 1, "w": 3}),
@@ -105,7 +105,7 @@ def test_quorum_delete_takes_two_round_trips() -> None:
 
 
 def test_chain_read_of_dirty_key_takes_one_round_trip() -> None:
-    cluster = LatencyCluster("chain", {}, 3)
+    cluster = LatencyCluster("chain", {"reads": "lease"}, 3)
     cluster.begin_write(1)
     assert cluster.round_trips(2, "linearizable", writes=False) == 1
-    assert guarantees_of("chain", {}, 3).read_round_trips == (0, 1)
+    assert guarantees_of("chain", {"reads": "lease"}, 3).read_round_trips == (0, 1)

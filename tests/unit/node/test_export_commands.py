@@ -62,12 +62,13 @@ def node(monkeypatch):
     return Node(monkeypatch)
 
 
-def test_save_without_a_directory_warns_and_lastsave_stands_still(monkeypatch):
+def test_save_without_a_directory_fails_and_lastsave_stands_still(monkeypatch):
     node = Node(monkeypatch, directory="")
     before = node.ask("LASTSAVE")
     node.cluster.run(1100)
-    assert node.ask("SAVE", "BGSAVE", "LASTSAVE") == b"+OK\r\n+Background saving started\r\n" + before
-    assert [event for _, event, _ in node.cluster.notes].count("save ignored") == 2
+    for command in ("SAVE", "BGSAVE", "BGSAVE SCHEDULE"):
+        assert node.ask(command).startswith(b"-ERR no file was written")
+    assert node.ask("LASTSAVE") == before
     assert not node.launcher.sent
 
 

@@ -1,11 +1,11 @@
-"""Only in format 11 does the indexing of a transaction's writes count toward its hard limit."""
+"""Only in an entry of format 11 does the indexing of a transaction's writes count toward its hard limit."""
 
 from unittest import mock
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.old_entries import log_in_format
 
-from comity.formats.versions import Formats
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.search.upkeep import Upkeep
 
@@ -14,10 +14,11 @@ LIMITS = StoreLimits(replicated=ReplicatedLimits(visited_per_entry=1000, visited
 WRITES = {"HASH": f"HSET doc:%d t {TEXT}", "JSON": f'JSON.SET doc:%d $ {{"t":"{TEXT}"}}'}
 
 
-def indexed(on="HASH", **options):
-    client = Client(started(3, limits=LIMITS, **options))
+def indexed(on="HASH"):
+    client = Client(started(3, limits=LIMITS))
     assert client("KEYSPACE CREATE other") == OK
-    assert client(f"FT.CREATE i ON {on} PREFIX 1 doc: SCHEMA {'$.' * (on == 'JSON')}t AS t TEXT") == OK
+    field = "$.t" if on == "JSON" else "t"
+    assert client(f"FT.CREATE i ANALYSIS plain ON {on} PREFIX 1 doc: SCHEMA {field} AS t TEXT") == OK
     return client
 
 
@@ -36,18 +37,18 @@ def found(client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("run", [multi, script])
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])
-def test_too_much_indexing_rejects_the_whole_transaction(run, on, elsewhere):
-    client, writes = indexed(on, formats=Formats(1, 11)), [WRITES[on] % number for number in range(60)]
-    assert "nothing was done" in str(run(client, elsewhere + writes))
+def test_too_much_indexing_rejects_the_whole_transaction(on, elsewhere, monkeypatch):
+    client, writes = indexed(on), [WRITES[on] % number for number in range(60)]
+    log_in_format(monkeypatch, 11)
+    assert "nothing was done" in str(multi(client, elsewhere + writes))
     assert client("DBSIZE") == found(client) == 0
-    run(client, elsewhere + writes[:30])
-    run(client, elsewhere + writes[30:])
+    multi(client, elsewhere + writes[:30])
+    multi(client, elsewhere + writes[30:])
     assert found(client) == 60
     for removal in ("DEL doc:%d", "SET doc:%d 1"):
-        assert "nothing was done" in str(run(client, elsewhere + [removal % n for n in range(60)]))
+        assert "nothing was done" in str(multi(client, elsewhere + [removal % n for n in range(60)]))
     assert found(client) == 60
 
 
@@ -63,11 +64,10 @@ def test_any_amount_of_indexing_is_accepted_and_seen_by_the_next_search(run, on,
     assert found(client) == 0
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("run", [multi, script])
-def test_indexing_has_no_limit_in_format_10(run):
-    client = indexed(formats=Formats(1, 10))
-    run(client, [WRITES["HASH"] % number for number in range(60)])
+def test_indexing_has_no_limit_in_format_10(monkeypatch):
+    client = indexed()
+    log_in_format(monkeypatch, 10)
+    multi(client, [WRITES["HASH"] % number for number in range(60)])
     assert found(client) == 60
 
 

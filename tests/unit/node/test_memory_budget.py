@@ -6,6 +6,7 @@ import tracemalloc
 from unittest.mock import Mock
 
 import pytest
+from tests.support.alone import alone
 from tests.support.memory_client import OK, Client, started
 from tests.support.state_machines import Log, Replica, words
 
@@ -66,6 +67,7 @@ def test_rows_of_large_collections_count_toward_the_limit():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["SET %d value", "HSET %d name value", "ZADD %d 1 one", "RPUSH %d one"])
+@alone
 def test_cached_size_of_a_small_value_is_close_to_its_memory(command):
     replica = Replica(Log())
     replica.run(*[words(command % number) for number in range(1000)])

@@ -14,7 +14,7 @@ import comity
 
 SOURCE = Path(comity.__file__).parent
 NODE = sorted((SOURCE / "node").rglob("*.py"))
-WIRING = ["node/assemble.py", "server/node.py", "server/bootstrap_wait.py"]
+WIRING = ["node/assemble.py", "server/node.py"]
 """Modules in which every function is wiring."""
 DRIVERS = ["server/driver.py", "server/host_loop.py", "simulator/runtime/process.py", "backup/salvage.py"]
 """Modules that build or run a host."""

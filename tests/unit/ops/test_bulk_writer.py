@@ -47,6 +47,13 @@ VALUES = {
     ),
     "MBbloom--": (f"BF.MADD @ {NUMBERS}", ["BF.ADD @ more"]),
     "ReJSON-RL": ('JSON.SET @ $ {"a":1,"b":2}', ["JSON.SET @ $.a 1.0", 'JSON.SET @ $ {"b":2,"a":1}']),
+    "revmap": (
+        "REV.GRANT @ 60 ID 7; REV.GRANT @ 60 ID 8; REV.PUT @ a 0; REV.PUT @ a 1; REV.PUT @ b 2 LEASE 7",
+        [
+            *("REV.PUT @ a 1", "REV.PUT @ c 1", "REV.DELETE @ a", "REV.GRANT @ 60", "REV.REVOKE @ 8"),
+            *("REV.REVOKE @ 8; REV.GRANT @ 61 ID 8", "DEL @"),
+        ],
+    ),
 }
 """For each type, the commands that write a value at the key `@`, and those that each make it unequal."""
 

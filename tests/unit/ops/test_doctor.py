@@ -15,6 +15,7 @@ import typer
 from tests.support.containers import Image
 
 from comity.cli import doctor
+from comity.formats.versions import FLOOR
 from comity.ops.cluster_lookup import DEFAULT_NODES
 from comity.ops.doctor import machine
 from comity.ops.node_status import query_addresses
@@ -92,6 +93,7 @@ def test_members_are_taken_from_a_ready_node(asked: tuple[int, ...], members: li
         is_ready = node in (2, 4)
         addresses = {each: {"redis": str(each)} for each in (1, 2, 4 if is_ready else 3)}
         status = {"node": node, "ready": is_ready, "addresses": addresses, "catalogue": {"version": node - 1}}
+        status["newest_format"] = FLOOR
         return SimpleNamespace(execute_command=lambda _: json.dumps(status), close=lambda: None)
 
     assert [each.node for each in query_addresses(list(map(str, asked)), open_client)] == members

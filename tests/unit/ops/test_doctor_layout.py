@@ -88,13 +88,6 @@ def test_advice_keeps_the_shards_that_the_data_needs(eight_shards):
     assert "orders --shards 2`" in finding.remedy
 
 
-def test_shards_of_an_earlier_release_are_judged_by_their_number(eight_shards):
-    reports = deepcopy(eight_shards)
-    for each in reports:
-        del each.cluster["keyspaces"][-1]["requested_shards"]
-    assert advised_about(reports) == ["orders"]
-
-
 def test_nothing_is_advised_without_the_view_of_the_cluster(eight_shards):
     assert not advised_about([each._replace(cluster=None, error="no permission") for each in eight_shards])
 

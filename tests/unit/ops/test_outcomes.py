@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -166,3 +168,26 @@ def test_a_command_is_sent_once_even_when_its_connection_is_lost(server: Scripte
     with client_of(server) as client, pytest.raises(redis.RedisError):
         client.set("key", "value")
     assert server.answers == [b"+OK\r\n"]
+
+
+def test_times_of_a_workload_agree_with_the_order_of_its_events(monkeypatch) -> None:
+    """`comity check` cannot split a file in which they disagree."""
+    ticks, step = itertools.count(), Step("GET", "key", None, ("GET", "key"))
+
+    def clock_that_lets_another_client_overtake() -> int:
+        now = next(ticks)
+        if overtakers:
+            overtakers.pop().start()
+            other.join(0.05)
+        return now
+
+    overtakers = []
+    monkeypatch.setattr(time, "monotonic_ns", clock_that_lets_another_client_overtake)
+    workload = Workload([("127.0.0.1", 1)], clients=2, rate=1, seed=0)
+    first, second = workload._clients
+    overtakers.append(other := threading.Thread(target=second._record, args=(1, step, lambda: None)))
+    first._record(0, step, lambda: None)
+    other.join()
+    times = [event.time for event in workload._recorder.history().events()]
+    assert len(times) == 4
+    assert times == sorted(times)

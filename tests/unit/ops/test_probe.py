@@ -41,7 +41,7 @@ class Store:
 
             def execute(self, *words: str) -> Any:
                 if words[0] == "INFO":
-                    return {"cmdstat_flushall": {"calls": store.flushes}, "evicted_keys": 0}
+                    return {"flush_events": store.flushes}
                 if store.error is not None:
                     raise store.error
                 if words[0] == "DEL":
@@ -195,7 +195,7 @@ class ReplicatedStore:
 
             def execute(self, *words: str) -> Any:
                 if words[0] == "INFO":
-                    return {}
+                    return {"flush_events": 0}
                 if words[0] == "COMITY.SESSION":
                     if len(words) > 1 and copies.honours_tokens:
                         held.update(copies.newest)

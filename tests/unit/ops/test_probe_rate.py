@@ -135,12 +135,11 @@ def test_change_on_one_node_restores_the_full_rate_for_a_while(cluster, change):
     [
         lambda cluster: cluster.statuses[2].update(ready=False),
         lambda cluster: cluster.statuses[2].update(links={"9": False}),
-        lambda cluster: cluster.statuses[2].pop("commands"),
         lambda cluster: cluster.statuses.pop(2),
         lambda cluster: cluster.statuses.clear(),
         lambda cluster: setattr(cluster, "operations_fail", True),
     ],
-    ids=["not ready", "link down", "earlier release", "node down", "all down", "operations fail"],
+    ids=["not ready", "link down", "node down", "all down", "operations fail"],
 )
 def test_cluster_with_a_lasting_fault_is_never_idle(cluster, fault):
     cluster.start()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 
 import pytest
 from tests.support.memory_client import OK, Client, started
@@ -16,7 +15,6 @@ from comity.ops.settled import (
     refused_keyspaces,
     unsettled_reasons,
     wait_until_settled,
-    with_changes,
 )
 from comity.replica import RemoveMember
 
@@ -122,12 +120,6 @@ def test_one_keyspace_does_not_wait_for_a_faulty_node(fault):
     else:
         statuses[3] = None if fault == "down" else statuses[3] | {"disk": "full"}
     assert not unsettled_reasons(narrowed_to("k", statuses))
-
-
-@pytest.mark.parametrize("upgraded", [1, 2, 3])
-def test_one_upgraded_node_is_enough_to_report_a_cancellation(upgraded):
-    statuses = edited("catalogue/cancelled", {"k": {"reason": "why", "replication": ""}}, [upgraded])
-    assert settled.cancellations(statuses) == {"k": "the creation of keyspace 'k' was cancelled: why"}
 
 
 def test_wait_returns_the_settled_statuses_or_raises_the_last_reasons(monkeypatch):
@@ -236,21 +228,3 @@ def test_dropped_keyspace_that_differed_from_its_declaration_is_not_refused():
     assert Client(cluster)("KEYSPACE DROP k DELETE") == OK
     run_until_settled(cluster)
     assert not refused_keyspaces(statuses_in(cluster))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("change", ["CREATE other REPLICAS 1 NODES 3", "ALTER k NODES 3"])
-def test_changes_are_queried_from_a_node_of_an_earlier_release(change):
-    cluster = started()
-    client = Client(cluster)
-    assert client("KEYSPACE CREATE k REPLICAS 1 NODES 1") == OK
-    run_until_settled(cluster)
-    cluster.kill(3)
-    cluster.elect()
-    assert client(f"KEYSPACE {change}") == OK
-    cluster.run(500)
-    status = json.loads(client("COMITY.STATUS"))
-    expected = status["catalogue"].pop("changes")
-    found = with_changes(status, lambda *words: client(words))["catalogue"]["changes"]
-    ((name, entry),) = expected.items()
-    assert (found[name]["state"], found[name]["replicas"]) == (entry["state"], entry["replicas"])

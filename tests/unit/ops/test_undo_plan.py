@@ -13,7 +13,6 @@ from tests.support.recording_cluster import RecordingCluster
 
 from comity.backup.before_event import replay_before
 from comity.backup.errors import BackupError
-from comity.formats.versions import Formats
 from comity.node.runtime.messages.backup import Progress
 from comity.ops.errors import CommandError
 from comity.ops.restore import events, live_target, undo
@@ -50,17 +49,6 @@ def test_preview_points_out_the_flushes_of_the_same_data_just_before():
     assert "events 2, 4 flushed" in note
     assert "undo event 2 " in note
     assert not any(events.earlier_flush_notes(recorded, each) for each in recorded[:3])
-
-
-def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(monkeypatch):
-    client = Client(started(1, RecordingCluster, formats=Formats(1, 9)))
-
-    def execute(url, command):
-        raise CommandError(str(client(command)), 2)
-
-    monkeypatch.setattr(events, "execute", execute)
-    with pytest.raises(CommandError, match=r"recorded only after .* restore --at"):
-        events.recorded_events("")
 
 
 @pytest.mark.parametrize(

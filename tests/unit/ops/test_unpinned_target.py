@@ -6,27 +6,21 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_connections import MemoryConnections
 
-from comity.formats.versions import Formats
 from comity.ops.transfer.pins import TargetReplacedError
 from comity.ops.transfer.target import Target
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "setup", "swaps"),
+    ("setup", "swaps"),
     [
-        (9, "SELECT 1", "1 2"),
-        (9, "SWAPDB 1 3", "1 2"),
-        (9, "SWAPDB 1 3", "2 3"),
-        (10, "SELECT 1", "1 2,1 2"),
-        (10, "SWAPDB 1 3", "2 3"),
-        (11, "ACL SETUSER default -comity.pin -comity.status", "1 2"),
-        (11, "ACL SETUSER default -comity.pin -comity.destructive", "1 0"),
-        (11, "ACL SETUSER default -comity.pin -comity.destructive -comity.status", "2 3"),
+        ("ACL SETUSER default -comity.pin -comity.status", "1 2"),
+        ("ACL SETUSER default -comity.pin -comity.destructive", "1 0"),
+        ("ACL SETUSER default -comity.pin -comity.destructive -comity.status", "2 3"),
     ],
 )
-def test_import_without_a_pin_fails_only_if_its_database_was_swapped(monkeypatch, version, setup, swaps):
-    MemoryConnections(cluster := started(1, formats=Formats(1, version)), monkeypatch)
+def test_import_without_a_pin_fails_only_if_its_database_was_swapped(monkeypatch, setup, swaps):
+    MemoryConnections(cluster := started(1), monkeypatch)
     admin = Client(cluster)
     assert admin(setup) == OK
     with closing(Target({"host": "host", "port": 1}, databases={0: 1})) as target:

@@ -24,7 +24,7 @@ def restored_login(monkeypatch):
     [
         ("valkey://a:1", False, "", "", 0),
         ("VALKEYS://me:p%40ss@a:1/3", True, "me", "p@ss", 3),
-        ("redis://a:1/2?db=4", False, "", "", 4),
+        ("redis://a:1?db=4", False, "", "", 4),
         ("redis://a:1?username=me@example.org&password=a@b&ssl=yes", True, "me@example.org", "a@b", 0),
         ("redis://me:a?b=c/d@e@a:1/5?socket_timeout=1", False, "me", "a?b=c/d@e", 5),
     ],
@@ -73,21 +73,21 @@ def test_url_that_cannot_be_honored_is_rejected(read, url, reason):
         ("redis://a:1/x", "not a database number"),
         ("redis://a:1?socket_keepalive", "NAME=VALUE"),
         ("redis://a:1?db=1&db=2", "two values"),
+        ("redis://a:1/1?db=2", "two values"),
+        ("redis://:one@a:1?password=two", "two values"),
         ("redis://a:1?ssl_cert_reqs=none", "needs TLS"),
     ],
 )
-def test_part_that_redis_py_ignores_is_rejected_by_commands_and_warned_of_by_clients(client, url, reason):
+def test_part_that_redis_py_ignores_is_rejected_by_commands_and_clients(client, url, reason):
     with pytest.raises(ValueError, match=reason):
         resolve_url(url)
-    with pytest.warns(UserWarning, match=reason):
-        made = client.from_url(url)
-    assert made.connection_pool.connection_kwargs.get("db", 0) == (1 if "db=1" in url else 0)
+    with pytest.raises(ValueError, match=reason):
+        client.from_url(url)
 
 
 @CLIENTS
 def test_client_reads_typed_options_from_a_valkey_url(client):
-    with pytest.warns(UserWarning, match="ignores db"):
-        made = client.from_url("valkeys://me:pw@a:1,b:2/3?decode_responses=False&socket_timeout=250ms", db=1)
+    made = client.from_url("valkeys://me:pw@a:1,b:2/3?decode_responses=False&socket_timeout=250ms")
     options = made.connection_pool.connection_kwargs
     assert "SSL" in made.connection_pool.connection_class.__name__
     assert (options["db"], options["username"], options["password"]) == (3, "me", "pw")

@@ -21,8 +21,6 @@ SAVED_FORMS = {
     "cr": lambda text: text.replace("\n", "\r").encode(),
     "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "utf-16be": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "utf-16le without a mark": lambda text: text.encode("utf-16-le"),
-    "utf-32": lambda text: text.encode("utf-32"),
 }
 EVENTS = [{"process": 0, "type": kind, "f": "write", "value": "é😀"} for kind in ("invoke", "ok")] * 400
 KEY = "0123456789abcdef" * 4 + "\n"
@@ -65,10 +63,10 @@ def test_reader_gives_the_same_result_for_every_saved_form(tmp_path, name):
 
 
 @pytest.mark.parametrize("name", ["node.toml", "places.json", "lines.jsonl", "array.json", "history.edn"])
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 def test_other_or_truncated_encoding_is_rejected_with_the_remedy(tmp_path, name, encoding):
     text, read = READERS[name]
-    (tmp_path / name).write_bytes(text.encode(encoding, "replace")[:-1])
+    (tmp_path / name).write_bytes(text.encode(encoding, "replace")[: -1 if encoding == "utf-16" else None])
     with pytest.raises((SettingsError, HistoryError, OSError), match="text; save the file as UTF-8"):
         read(str(tmp_path / name))
 

@@ -166,7 +166,7 @@ def sent(monkeypatch):
 @pytest.mark.parametrize("data", [b" p w", b" p w\r\n", b" p w\n p w\n", " p w\n".encode("utf-16")])
 def test_user_add_reads_the_password_from_standard_input(data, sent, monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
-    assert run("user", "add", "shop") == 0
+    assert run("user", "add", "shop", "+get", "--replace", "--keep-default") == 0
     assert sent[0][-1] == "hash of  p w"
 
 
@@ -175,5 +175,13 @@ def test_user_add_reads_the_password_from_standard_input(data, sent, monkeypatch
 )
 def test_user_add_without_one_password_changes_nothing(data, sent, monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
-    assert run("user", "add", "shop") == 2
+    assert run("user", "add", "shop", "+get", "--replace", "--keep-default") == 2
+    assert not sent
+
+
+@pytest.mark.parametrize(("rules", "found"), [((), None), (("--replace",), None), (("+@all",), ["flags"])])
+def test_user_add_grants_and_replaces_nothing_unless_asked(rules, found, sent, monkeypatch):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"password")))
+    monkeypatch.setattr(user, "execute_or_exit", lambda *_: found)
+    assert run("user", "add", "shop", *rules) == 2
     assert not sent

@@ -3,16 +3,15 @@
 import pytest
 
 from comity.protocols.engine.contract import ANY, Commit, Row, Space, Unavailable
-from comity.protocols.engine.receipts import KEEP_MS, Receipts
+from comity.protocols.engine.receipts import GUARD, KEEP_MS, Receipts
 from comity.simulator.runtime.external_backend import SimulatedEngine
 
 
 @pytest.mark.parametrize("arrival", ["before", "during", "after"])
-@pytest.mark.parametrize("owns_rows", [False, True], ids=["format 12", "format 13"])
-def test_verdict_agrees_with_the_data_and_can_be_repeated(owns_rows, arrival):
-    engine, space, receipts = SimulatedEngine(), Space("shared", 1), Receipts(1, lambda: owns_rows)
+def test_verdict_agrees_with_the_data_and_can_be_repeated(arrival):
+    engine, space, receipts = SimulatedEngine(), Space("shared", 1), Receipts()
     engine.fence(space)
-    (guard,) = engine.read(space, [receipts.guard_place(0)])
+    (guard,) = engine.read(space, [GUARD])
     receipt = receipts.issue(guard, b"token", 9 * KEEP_MS)
     delayed = receipt.added_to(Commit({}, (), (), [Row(b"k", b"v", ANY)]))
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from comity.protocols.engine.contract import ANY, Commit, Row, Space
-from comity.protocols.engine.receipts import KEEP_MS, Receipts
+from comity.protocols.engine.receipts import GUARD, KEEP_MS, Receipts
 from comity.simulator.runtime.external_backend import SimulatedEngine
 
 
@@ -15,7 +15,7 @@ from comity.simulator.runtime.external_backend import SimulatedEngine
 def test_verdict_is_never_wrong_and_is_unknown_only_with_a_wrong_clock(skew_ms):
     rng, engine, space = random.Random(1), SimulatedEngine(), Space("shared", 1)
     engine.fence(space)
-    processes = [Receipts(1, lambda: True) for _ in range(3)]
+    processes = [Receipts() for _ in range(3)]
     in_transit, unsettled, applied, verdicts = [], [], set(), {}
     for step in range(6000):
         if in_transit and rng.random() < 0.4:
@@ -30,7 +30,7 @@ def test_verdict_is_never_wrong_and_is_unknown_only_with_a_wrong_clock(skew_ms):
                 process.release(receipt, is_done=verdict)
         else:
             process, now_ms = rng.choice(processes), 9 * KEEP_MS + step * 10_000
-            (guard,) = engine.read(space, [process.guard_place(0)])
+            (guard,) = engine.read(space, [GUARD])
             receipt = process.issue(guard, rng.randbytes(12), now_ms + rng.choice([0] * 9 + [skew_ms]))
             in_transit.append((receipt.token, receipt.added_to(Commit({}, (), (), [Row(b"k", b"", ANY)]))))
             unsettled.append((process, receipt))

@@ -189,7 +189,7 @@ def test_same_seed_gives_the_same_messages(run: Callable[[int], Cluster[Any]]) -
 def catches(fault_run: FaultRun, seed: int) -> bool:
     try:
         fault_run(seed)
-    except (AssertionError, ReplicaError, UnsuitableHistory):
+    except AssertionError, ReplicaError, UnsuitableHistory:
         return True
     return False
 
@@ -220,7 +220,7 @@ def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
     the simulator.
     """
     expected = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
-    expected -= {each.name for each in MUTANTS if each.generated}  # These need whole nodes.
+    expected -= {each.name for each in MUTANTS if each.workload == "generated"}  # These need whole nodes.
     assert expected - set(CAUGHT_BY) == {
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",

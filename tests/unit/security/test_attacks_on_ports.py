@@ -34,7 +34,7 @@ def peer_rejection(node: TlsNode, client_cert: tuple[str, str] | None, hello: He
         with node.connect(node.node.peer_port, client_cert) as connection:
             connection.sendall(encode_hello(hello))
             data = receive(connection)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return "silence"
     frames = FrameParser(1 << 12).feed(data)
     return decode_rejection(frames[0]) if frames else "silence"
@@ -221,7 +221,7 @@ def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None
         try:
             with node.connect(node.node.redis_port, client_cert) as connection:
                 data = answer(connection, ("ACL", "WHOAMI"))
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             data = b""
         assert data == b""
 

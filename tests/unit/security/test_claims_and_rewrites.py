@@ -70,7 +70,7 @@ def test_commands_that_name_a_keyspace_need_its_database_and_no_other() -> None:
     for command in (
         *("KEYSPACE ALTER :db2 SHARDS 2", "KEYSPACE ALTER k REPLICATION gossip", "KEYSPACE LEAD :db2 1"),
         *("KEYSPACE CREATE :db3", "KEYSPACE CREATE j", "CONFIG SET :db2:maxmemory 1", "CONFIG UNDO 1"),
-        *("CONFIG SET default:maxmemory 1", "CONFIG RESET 0 :db2:maxmemory", "COMITY.DIGEST :db2"),
+        *("CONFIG SET k:maxmemory 1", "CONFIG RESET 0 :db2:maxmemory", "COMITY.DIGEST :db2"),
     ):
         assert client(command) == "NOPERM No permissions to access database", command
     for command in ("KEYSPACE ALTER :db1 REPLICAS 1", "CONFIG SET :db1:maxmemory 1gb timeout 0"):

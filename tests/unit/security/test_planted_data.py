@@ -25,6 +25,8 @@ from comity.store.command_table import TABLE
 from comity.store.introspection.syntax import Argument, parse
 
 NAME, VALUE = "planted-name", "planted-value"
+CAPITALS = "PLANTED"
+"""A key that looks like an error code."""
 KEYS = [f"staff:{NAME}-{number}" for number in range(6)] + [NAME]
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 SAMPLES = 6
@@ -84,6 +86,8 @@ def use_the_keys(cluster: Cluster) -> None:
     for key in KEYS:
         assert admin(f"SET {key} {VALUE}") == OK
     assert admin(f"LPUSH {NAME} {VALUE}").startswith("WRONGTYPE")
+    for word in (NAME, VALUE, CAPITALS):
+        assert admin(["EVAL", "return redis.error_reply(KEYS[1] .. ' is locked')", 1, word]).startswith(word)
     Client(cluster).send(f"SUBSCRIBE __keyspace@0__:{NAME}")
     Client(cluster).send(f"BLPOP {NAME}-list 0")
     assert Client(cluster).pipeline("AUTH nobody pw", f"GET {NAME}")[1].startswith("NOPERM")
@@ -125,7 +129,8 @@ def leaking_commands(cluster: Cluster, *, while_in_use: bool = True) -> set[str]
     for connection, (title, words) in sent.items():
         received = cluster.received(1, connection)
         knows_name = any(NAME in word for word in words)
-        if VALUE.encode() in received or (NAME.encode() in received and not knows_name):
+        has_value = VALUE.encode() in received or CAPITALS.encode() in received
+        if has_value or (NAME.encode() in received and not knows_name):
             found.add(title)
     return found
 
@@ -135,7 +140,7 @@ def test_the_search_finds_the_data_for_a_user_who_may_read_it() -> None:
     assert leaking_commands(planted_cluster(1, "%R~*")) >= {
         *("GET", "SCAN", "EVAL", "MONITOR", "SLOWLOG GET", "ACL LOG", "PSUBSCRIBE", "SUBSCRIBE", "CLIENT"),
         *("PUBSUB CHANNELS", "CLUSTER GETKEYSINSLOT", "KEYSPACE INFO"),
-        *("COMITY.ROUTES", "COMITY.CLUSTER", "COMITY.EVENTS"),
+        *("COMITY.ROUTES", "COMITY.CLUSTER", "COMITY.EVENTS", "INFO"),
     }
 
 

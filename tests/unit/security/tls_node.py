@@ -123,5 +123,5 @@ def receive(connection: socket.socket) -> bytes:
     connection.settimeout(REQUEST_TIMEOUT_S)
     try:
         return connection.recv(1 << 16)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return b""

@@ -26,10 +26,10 @@ def test_names_of_stored_namespaces_never_change():
 
 def test_runtime_settings_come_from_flags_then_variables_then_the_file(tmp_path):
     file = tmp_path / "node.toml"
-    file.write_text("[set]\ntimeout = 1\ntcp-keepalive = 1\nflushall-keyspaces = true\n")
+    file.write_text("[set]\ntimeout = 1\ntcp-keepalive = 1\ncomity-short-deadlines = true\n")
     variables = {"COMITY_BACKEND": URL, "COMITY_SET_TIMEOUT": "2", "COMITY_SET_TCP_KEEPALIVE": "2"}
     settings = load(str(file), {"set": ["timeout=3m"]}, variables)
-    assert settings.set == {"timeout": "180", "tcp-keepalive": "2", "flushall-keyspaces": "yes"}
+    assert settings.set == {"timeout": "180", "tcp-keepalive": "2", "comity-short-deadlines": "yes"}
 
 
 @pytest.mark.parametrize(

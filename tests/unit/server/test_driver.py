@@ -106,7 +106,13 @@ class FakeHost:
         self.calls.append(("data", connection, data))
 
     def on_connect(
-        self, connection: int, address: str, certified: bytes, clustered: bool = False, role: str = ""
+        self,
+        connection: int,
+        address: str,
+        certified: bytes,
+        clustered: bool = False,
+        role: str = "",
+        issued_ms: int | None = None,
     ) -> None:
         self.calls.append(("connected", connection))
 

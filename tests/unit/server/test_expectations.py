@@ -12,7 +12,7 @@ from comity.ops.redis_connection import LOGIN_REQUIRED
 from comity.server.config import ServerConfig
 from comity.server.disk.datadir import DataDirectory
 from comity.server.errors import DataDirectoryError
-from comity.server.expectations import check_data
+from comity.server.expectations import check_data, record_data
 from comity.server.replacement import Replacement
 
 
@@ -103,3 +103,28 @@ def test_node_in_a_container_advises_only_steps_that_work_there(monkeypatch):
     with pytest.raises(DataDirectoryError, match=r"operating/kubernetes.*--no-installed") as raised:
         check()
     assert "comity deploy" not in str(raised.value)
+
+
+def test_node_that_has_served_expects_data_in_that_directory_only():
+    Path("expect-data").unlink()
+    for data in ("data", "data", "other\nname"):
+        record_data(ServerConfig(secrets=".", data=data), pytest.fail)
+    assert len(Path("expect-data").read_text().splitlines()) == 2
+    with pytest.raises(DataDirectoryError):
+        check()
+    check_data(ServerConfig(secrets=".", data="another cluster"))
+
+
+def test_node_leaves_the_file_of_an_installer_which_holds_for_any_directory():
+    record_data(ServerConfig(secrets=".", data="other"), pytest.fail)
+    with pytest.raises(DataDirectoryError):
+        check()
+
+
+def test_node_that_cannot_write_the_file_logs_that_and_keeps_a_link_to_it():
+    Path("expect-data").unlink()
+    Path("expect-data").symlink_to("volume/expect-data")
+    events = []
+    record_data(ServerConfig(secrets=".", data="data"), lambda event, **_: events.append(event))
+    assert events == ["expect-data is missing"]
+    assert Path("expect-data").is_symlink()

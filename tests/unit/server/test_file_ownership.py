@@ -7,9 +7,11 @@ import os
 import re
 import tempfile
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+import typer
 
 import comity
 from comity.cli import encryption_keys
@@ -59,7 +61,7 @@ def test_root_leaves_the_files_of_a_service_to_the_service(tmp_path, monkeypatch
 @pytest.mark.slow
 @as_root
 @pytest.mark.parametrize(
-    ("folder_mode", "before", "owner", "warns"),
+    ("folder_mode", "before", "owner", "is_refused"),
     [
         (0o755, (0, 0, 0o600), SERVICE, False),
         (0o755, (0, GROUP, 0o640), 0, False),
@@ -67,8 +69,8 @@ def test_root_leaves_the_files_of_a_service_to_the_service(tmp_path, monkeypatch
         (0o755, (7, 7, 0o600), 7, True),
     ],
 )
-def test_master_key_that_root_rotates_to_is_readable_by_the_service_or_root_is_told(
-    tmp_path, monkeypatch, capsys, folder_mode, before, owner, warns
+def test_master_key_that_root_rotates_to_is_readable_by_the_service_or_is_refused(
+    tmp_path, monkeypatch, capsys, folder_mode, before, owner, is_refused
 ):
     monkeypatch.setenv("MASTER_KEY", "ab" * 32)
     os.chown(tmp_path, SERVICE, GROUP)
@@ -79,9 +81,11 @@ def test_master_key_that_root_rotates_to_is_readable_by_the_service_or_root_is_t
         os.chown(key, *before[:2])
         key.chmod(before[2])
         key.parent.chmod(folder_mode)
-        encryption_keys.change(tmp_path, "env:MASTER_KEY", f"file:{key}")
+        with pytest.raises(typer.Exit) if is_refused else nullcontext():
+            encryption_keys.change(tmp_path, "env:MASTER_KEY", f"file:{key}")
+        DataKeys(str(tmp_path), "env:MASTER_KEY" if is_refused else f"file:{key}", created=False)
         assert access(key) == (owner, *before[1:])
-    assert ("cannot read" in capsys.readouterr().err) == warns
+    assert ("cannot read" in capsys.readouterr().err) == is_refused
 
 
 @pytest.mark.slow

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 import socket
 import socketserver
 from collections.abc import Iterator
 from email import message_from_string, policy
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
 
 import pytest
-from tests.support.notifications import MESSAGE, send_alert, serving
+from tests.support.notifications import MESSAGE, send_alert, send_alerts, serving
 from tests.support.webhook_server import webhook_server
 
 from comity.server import notifier
-
-
-@pytest.fixture(autouse=True)
-def single_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notifier, "ATTEMPTS", 1)
+from comity.version import __version__
 
 
 @pytest.fixture
@@ -33,10 +31,53 @@ def dead() -> Iterator[str]:
 def test_webhook_receives_json_when_another_address_is_down(dead: str) -> None:
     with webhook_server() as (address, bodies):
         delivered, notes = send_alert(f"http://{dead}/dead {address}/hook")
-    assert delivered
-    assert bodies == [{"cluster": "shop", **MESSAGE}]
+    assert not delivered
+    assert bodies == [{"cluster": "shop", **MESSAGE, "text": "comity shop: slow-disk, node 2: slow"}]
     assert [note["to"] for note in notes] == ["127.0.0.1"]
     assert send_alert(f"http://{dead}/dead")[0] is False
+
+
+def receiver(requests: list, statuses: dict[str, list[int]]) -> HTTPServer:
+    """Return a server that gives these statuses for each path, and then 200."""
+
+    class Hook(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            requests.append((self.path, body["text"], self.headers["User-Agent"]))
+            self.send_response(status := (statuses.get(self.path) or [200]).pop(0))
+            if status == 429:
+                self.send_header("Retry-After", "80")
+            self.end_headers()
+
+    return HTTPServer(("127.0.0.1", 0), Hook)
+
+
+def test_only_a_busy_destination_gets_a_retry_and_not_before_it_has_asked_for_it(monkeypatch) -> None:
+    requests, clock = [], SimpleNamespace()
+    monkeypatch.setattr(notifier, "time", clock)
+
+    def attempts():
+        for now_s in (0, 79, 81):
+            clock.monotonic = lambda now_s=now_s: now_s
+            yield MESSAGE
+
+    with serving(receiver(requests, {"/pager": [429]})) as port:
+        outcomes, notes = send_alerts(
+            f"http://127.0.0.1:{port}/pager http://127.0.0.1:{port}/chat", attempts()
+        )
+    assert (outcomes, len(notes)) == ([False, False, True], 1)
+    assert sorted(path for path, *_ in requests) == ["/chat", "/pager", "/pager"]
+
+
+def test_rejected_message_does_not_hold_up_another_whose_text_says_what_was_resolved() -> None:
+    requests, resolved = [], MESSAGE | {"subject": "node 3", "text": "resolved", "firing": False}
+    with serving(receiver(requests, {"/": [400]})) as port:
+        assert send_alerts(f"http://127.0.0.1:{port}/", [MESSAGE, MESSAGE, resolved])[0] == [
+            False,
+            False,
+            True,
+        ]
+    assert requests[1:] == [("/", "comity shop: resolved: slow-disk, node 3", f"comity/{__version__}")]
 
 
 def test_two_failures_on_one_host_are_no_delivery(dead: str) -> None:

@@ -9,14 +9,9 @@ import pytest
 from tests.support.notifications import send_alert, serving
 
 from comity.ops import admin_http
-from comity.server import certificates, notifier
+from comity.server import certificates
 from comity.server.http_client import post_json
 from comity.server.otlp.collector import Collector, traces_url
-
-
-@pytest.fixture(autouse=True)
-def single_attempt(monkeypatch):
-    monkeypatch.setattr(notifier, "ATTEMPTS", 1)
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])

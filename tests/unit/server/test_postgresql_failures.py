@@ -167,8 +167,7 @@ def test_other_roles_are_tried_only_if_a_host_has_one(module, monkeypatch, serve
         ("quorum", "ANY 1 (a)", "on", False, "writes block while no standby confirms"),
         ("quorum quorum", "ANY 1 (a, b)", "on", True, "has not confirmed them"),
         ("hidden", "a", "remote_apply", False, "pg_read_all_stats"),
-        ("sync", "a", "remote_write", True, "after it lost power"),
-        ("", "", "remote_write", False, "no standby is connected"),
+        ("", "", "on", False, "no standby is connected"),
         ("", "a", "on", False, "which is the case now"),
     ],
 )

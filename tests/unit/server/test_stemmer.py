@@ -85,7 +85,7 @@ STEMMED = "FT.CREATE stemmed LANGUAGE english SCHEMA t TEXT"
 def test_index_that_needs_stems_is_refused_if_a_member_lacks_the_stemmer(node):
     cluster = MixedCluster({3})
     client = Client(cluster, node)
-    assert client("FT.CREATE plain SCHEMA t TEXT") == OK
+    assert client("FT.CREATE plain ANALYSIS plain SCHEMA t TEXT") == OK
     assert client("FT.CREATE tags ANALYSIS redis SCHEMA t TAG") == OK
     for command in (STEMMED, STEMMED + " NOSTEM", "FT.ALTER tags SCHEMA ADD u TEXT"):
         assert "node 3 lacks the stemmer" in client(command)

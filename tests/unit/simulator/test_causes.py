@@ -6,11 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from comity.simulator.causes.conversation import Conversation
+from comity.simulator.causes.timeline import Cause
 from comity.simulator.causes.watch import Watch
 from comity.simulator.generate import run_case
 from comity.simulator.settings import Case, Fault, Settings
 from comity.simulator.simulation import Simulation
 from comity.simulator.workloads.clients import encode_command
+from comity.store.machine.migration_cursor import OVERFLOWED, REPLACED
 from comity.units import MILLISECOND_NS as MS
 
 NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done\r\n"
@@ -131,3 +133,38 @@ def test_cause_of_a_timeout_may_be_as_old_as_its_request(reason, is_explained):
 
     case = replace(QUIET, duration_ms=4000, faults=(Fault(at_ms=0, kind="pause", nodes=(OTHER,)),))
     assert (run_case(case, attach).violation is None) == is_explained
+
+
+@pytest.mark.parametrize(("lead", "is_explained"), [(0, False), (1, True)])
+def test_slow_disk_of_a_candidate_for_a_later_term_explains_an_election(lead, is_explained):
+    simulation = Simulation(QUIET)
+    watch, cluster = Watch(simulation), simulation.cluster
+    for process in cluster.processes.values():
+        process.boot()
+    simulation.world.run_until(800 * MS)
+    elect = partial(cluster.on_log_event, LEADER, "keyspace has a leader", keyspace="default", leader=LEADER)
+    term = cluster.processes[LEADER].host.router.default.core.term
+    cluster.on_log_event(OTHER, "raft.role", group="default", role="CANDIDATE", term=term - 1 + lead)
+    elect()
+    watch.findings.clear()
+    simulation.nemesis.inject(Fault(at_ms=0, kind="slow-disk", nodes=(OTHER,), duration_ms=2000, amount=2))
+    simulation.world.run_until(2500 * MS)
+    elect()
+    assert (watch.verdict() is None) == is_explained
+
+
+@pytest.mark.parametrize(
+    ("reason", "restarts_ms", "is_explained"),
+    [(REPLACED, [3000], True), (REPLACED, [1600, 3000], False), (OVERFLOWED, [3000], False)],
+)
+def test_flush_explains_the_end_of_the_copy_that_it_has_spoiled(reason, restarts_ms, is_explained):
+    simulation = Simulation(QUIET)
+    watch, world = Watch(simulation), simulation.world
+    world.run_until(900 * MS)
+    watch.sources.timeline.update(Cause.MIGRATION, (), True)
+    world.run_until(1000 * MS)
+    watch.sources.timeline.add(Cause.FLUSH)
+    for at_ms in restarts_ms:
+        world.run_until(at_ms * MS)
+        simulation.cluster.on_log_event(LEADER, "move begins anew", keyspace="t", reason=reason)
+    assert (watch.verdict() is None) == is_explained

@@ -116,6 +116,7 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
     )
     replica.log.now_ms += 10
     replica.run(words("SET c v"), words("BF.ADD f m"), words('JSON.SET j $ {"a":[1],"s":""}'))
+    replica.run(words("REV.PUT r n v"))
     samples = {
         b"GETRANGE": "a 0 1",
         b"SUBSTR": "a 0 1",
@@ -139,10 +140,11 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
         b"BF.EXISTS": "f m", b"BF.MEXISTS": "f m", b"BF.SCANDUMP": "f 0",
         b"JSON.MGET": "j $", b"JSON.STRLEN": "j s", b"JSON.ARRLEN": "j $.a", b"JSON.ARRINDEX": "j $.a 1",
         b"JSON.DEBUG": "MEMORY j",
+        b"REV.RANGE": "r n", b"REV.EVENTS": "r 4000000000000000", b"REV.LEASE": "r 1",
     }  # fmt: skip
     of_type = {
         "hash": "h", "list": "l", "set": "s", "sorted-set": "z", "stream": "x", "hyperloglog": "p",
-        "geo": "o", "bf": "f", "json": "j",
+        "geo": "o", "bf": "f", "json": "j", "revmap": "r",
     }.get(entry.group, "a")  # fmt: skip
     args = [entry.name.lower(), *words(samples.get(entry.name, of_type))]
     digest = replica.machine.digest()

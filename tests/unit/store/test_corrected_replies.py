@@ -1,4 +1,4 @@
-"""Replies that format 10 corrects. An older log entry must still do what it did."""
+"""Replies that a format corrects. An older log entry must still do what it did."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import pytest
 from tests.support.replies import parse_reply
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_STRICT_RANGE_OPTIONS
+from comity.store.old_formats import WITH_CORRECTED_REPLIES
 from comity.store.scripts.effects import encode_effects
 
 STREAM = "XGROUP CREATE x g 0 MKSTREAM; XADD x 1 a 1; XADD x 2 a 1; XADD x 3 a 1"
@@ -64,3 +65,10 @@ def test_score_that_a_script_stored_in_format_9_is_committed_in_format_10():
     replica = Replica(Log(format=WITH_CORRECTED_REPLIES))
     replica.run(encode_effects([], [words("ZADD z 1e400 a")], START_MS))
     assert replica.run(words("ZSCORE z a")) == [b"$3\r\ninf\r\n"]
+
+
+@pytest.mark.parametrize("name", ["ZREVRANGE", "ZREVRANGEBYSCORE", "ZREVRANGEBYLEX"])
+def test_word_reversed_is_accepted_only_in_an_older_entry(name):
+    commands = words("ZADD z 0 a 0 b"), words(f"{name} z + - REVERSED")
+    old, new = (Replica(Log(format=WITH_STRICT_RANGE_OPTIONS - step)).run(*commands)[-1] for step in (1, 0))
+    assert (parse_reply(old), new) == ([b"b", b"a"], b"-ERR syntax error\r\n")

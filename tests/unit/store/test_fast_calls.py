@@ -9,10 +9,10 @@ import time
 
 import pytest
 
-from comity.formats.versions import WITH_DATABASES
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.scripts.effects import effects, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
@@ -61,7 +61,7 @@ def validated_reads(overlay):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("cluster_format", [WITH_DATABASES - 1, WITH_DATABASES])
+@pytest.mark.parametrize("cluster_format", [WITH_REDIS_8_COMMANDS - 1, WITH_REDIS_8_COMMANDS])
 def test_fast_path_matches_the_general_path(cluster_format, protocol):
     general, fast = Overlay(new_context(cluster_format)), Overlay(new_context(cluster_format))
     call = with_fast_path(fast.call, fast, 10_000, None)
@@ -81,7 +81,7 @@ def test_fast_path_matches_the_general_path(cluster_format, protocol):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_write_that_changes_nothing_is_validated_but_not_replicated(protocol):
-    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay = Overlay(new_context(WITH_REDIS_8_COMMANDS))
     overlay.set_protocol(protocol)
     call = with_fast_path(overlay.call, overlay, 10_000, None)
     setup = parse("RPUSH l a;SADD u a;XADD x 1000-0 f v;ZADD z 1 a")
@@ -100,14 +100,14 @@ def test_fast_path_passes_on_foreign_keys_excess_writes_and_commands_on_database
 
 
 def test_move_to_a_foreign_key_is_passed_on():
-    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay = Overlay(new_context(WITH_REDIS_8_COMMANDS))
     call = with_fast_path(lambda args: b"general", overlay, 1000, lambda key: key == b"k")
     assert [call(args) for args in parse("RPOPLPUSH k other;RPOPLPUSH k k")] == [b"general", b"$-1\r\n"]
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_scripts_see_the_same_hashes_and_scores_on_both_paths(protocol):
-    context, lua = new_context(WITH_DATABASES), Lua(print)
+    context, lua = new_context(WITH_REDIS_8_COMMANDS), Lua(print)
     many = " ".join(f"f{number} v" for number in range(300))
     setup = (
         f"HSET small a 1 b 2;HSET many {many};HSET wide a {'x' * 9000};SET s 1;"
@@ -155,7 +155,7 @@ def random_command(draw):
 
 
 def filled_context():
-    context = new_context(WITH_DATABASES)
+    context = new_context(WITH_REDIS_8_COMMANDS)
     many = " ".join(f"f{number} v" for number in range(49))
     setup = (
         f"SET s 5 PX 500;HSET h a 1 b x;ZADD z -0 a 1 b;RPUSH l a b;SADD t a;HSET many {many};"
@@ -196,7 +196,7 @@ def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templa
             yield [b"PEXPIRE", key.encode(), draw.choice([b"5", b"500", b"500"])]
 
     def prepared(commands):
-        context = new_context(WITH_DATABASES)
+        context = new_context(WITH_REDIS_8_COMMANDS)
         context.index = 1
         for args in commands:
             execute(context, list(args))
@@ -231,7 +231,7 @@ def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templa
 
 @pytest.mark.parametrize("commands", ["LPOP l;LPOP l", "HINCRBY h f 1;" * 50 + "HSET h f " + "v" * 8000])
 def test_net_writes_are_not_larger_than_the_commands(commands):
-    context = new_context(WITH_DATABASES)
+    context = new_context(WITH_REDIS_8_COMMANDS)
     execute(context, [b"RPUSH", b"l", *[b"e" * 500] * 10])
     overlay = Overlay(context)
     call = with_fast_path(overlay.call, overlay, 1 << 30, None)
@@ -242,14 +242,14 @@ def test_net_writes_are_not_larger_than_the_commands(commands):
 
 
 def test_one_slow_pattern_match_counts_as_a_whole_slice_of_work():
-    overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
+    overlay, lua = Overlay(new_context(WITH_REDIS_8_COMMANDS)), Lua(print, limits=LONG_SCRIPT_LIMITS)
     run_script(lua, b"return string.find(string.rep('a', 4000), 'a*b')", [], overlay.call, overlay)
     assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
 
 
 @pytest.mark.slow
 def test_a_few_slow_calls_count_as_a_whole_slice_of_work():
-    overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
+    overlay, lua = Overlay(new_context(WITH_REDIS_8_COMMANDS)), Lua(print, limits=LONG_SCRIPT_LIMITS)
 
     def slow_call(args):
         second, until_s = int(time.time()), time.process_time() + LONG_SCRIPT_LIMITS.slice_seconds
@@ -290,7 +290,7 @@ def test_list_predictions_match_the_handlers_at_both_ends(length):
     templates = ["LPUSH K F", "RPUSH K F F", "LLEN K", "LREM K 1 F", "LREM K -1 F"]
     templates += ["RPOPLPUSH K K", "RPOPLPUSH K s"]
     for pops in ("LPOP K", "RPOP K", "RPOPLPUSH l t"):
-        context = new_context(WITH_DATABASES)
+        context = new_context(WITH_REDIS_8_COMMANDS)
         context.index = 1
         for args in parse("SET s 1" + "".join(f";RPUSH l {number % 9}" for number in range(length))):
             execute(context, args)
@@ -311,7 +311,7 @@ def test_list_predictions_match_the_handlers_at_both_ends(length):
 @pytest.mark.parametrize("write", ["LPOP q", "LREM q 1 a", "RPOPLPUSH q other"])
 @pytest.mark.parametrize("counter", ["scanned_count", "generated_bytes"])
 def test_deferred_write_takes_effect_even_if_the_batch_has_used_up_its_work(write, counter):
-    context = new_context(WITH_DATABASES)
+    context = new_context(WITH_REDIS_8_COMMANDS)
     execute(context, [b"RPUSH", b"q", b"a", b"b"])
     overlay = Overlay(context)
     call = with_fast_path(overlay.call, overlay, 10_000, None)
@@ -322,12 +322,12 @@ def test_deferred_write_takes_effect_even_if_the_batch_has_used_up_its_work(writ
 
 
 def test_overlay_does_not_refer_to_itself():
-    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay = Overlay(new_context(WITH_REDIS_8_COMMANDS))
     assert not any(getattr(each, "__self__", each) is overlay for each in gc.get_referents(overlay))
 
 
 def test_repeated_score_is_not_replicated():
-    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay = Overlay(new_context(WITH_REDIS_8_COMMANDS))
     call = with_fast_path(overlay.call, overlay, 10_000, None)
     for args in parse("ZADD z 0 a;ZADD z 0 a;ZCARD z;ZADD z 0 a;ZADD z 1 a"):
         call(args)
@@ -336,7 +336,7 @@ def test_repeated_score_is_not_replicated():
 
 @pytest.mark.parametrize(("code", "layout"), [(b"\xca", ">f"), (b"\xcb", ">d")])
 def test_cmsgpack_unpacks_floats_exactly(code, layout):
-    overlay, lua, draw = Overlay(new_context(WITH_DATABASES)), Lua(print), random.Random(1)
+    overlay, lua, draw = Overlay(new_context(WITH_REDIS_8_COMMANDS)), Lua(print), random.Random(1)
     size, text = struct.calcsize(layout), b"return string.format('%.17g', cmsgpack.unpack(ARGV[1]))"
     edges = [struct.pack(layout, float(each)) for each in (0, "-0", 1, -1.5, "inf", "-inf", "nan")]
     subnormal = [bytes(size - 1) + b"\1", b"\0\x0f" + b"\xff" * (size - 2)]
@@ -362,12 +362,12 @@ def test_cmsgpack_unpacks_floats_exactly(code, layout):
     ],
 )
 def test_result_is_encoded_by_its_own_fields_without_running_metamethods(text, reply):
-    overlay = Overlay(new_context(WITH_DATABASES))
+    overlay = Overlay(new_context(WITH_REDIS_8_COMMANDS))
     assert run_script(Lua(print), text, [], overlay.call, overlay) == reply
 
 
 def test_numbers_among_the_arguments_of_a_call_keep_their_places():
-    overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print)
+    overlay, lua = Overlay(new_context(WITH_REDIS_8_COMMANDS)), Lua(print)
     run_script(lua, b"redis.call('RPUSH', 'l', 1, '1', 1, 0.5, 'a', 0, 1)", [], overlay.call, overlay)
     assert overlay.effects == parse("RPUSH l 1 1 1 0.5 a 0 1")
     reply = run_script(lua, b"return redis.pcall('RPUSH', 'l', 1, true)", [], overlay.call, overlay)
@@ -379,7 +379,7 @@ def test_numbers_among_the_arguments_of_a_call_keep_their_places():
     [("b", False, b":1\r\n", 2), ("b", True, b":2\r\n", 3), ("none", True, b"$-1\r\n", 5)],
 )
 def test_search_of_a_short_list_counts_the_elements_up_to_the_match(element, backwards, reply, visits):
-    context = new_context(WITH_DATABASES)
+    context = new_context(WITH_REDIS_8_COMMANDS)
     push, search = parse(f"RPUSH l a b b c d;LPOS l {element} RANK {-1 if backwards else 1}")
     execute(context, push)
     context.reset_work_counters()

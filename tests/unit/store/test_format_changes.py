@@ -6,12 +6,13 @@ import msgspec
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_RUN_FORMATS
+from comity.formats.versions import SUPPORTED
 from comity.store.commands.two_phase import CHANGED, encode_decide, encode_prepare
+from comity.store.old_formats import WITH_ENTRY_FORMATS, WITH_RUN_FORMATS
 from comity.store.payloads.batches import LOCKED
 from comity.store.scripts.effects import encode_effects, ignores_maxmemory, with_format_check
 
-OLD, NEW = WITH_ENTRY_FORMATS, WITH_DATABASES
+OLD, NEW = WITH_ENTRY_FORMATS, WITH_RUN_FORMATS
 RUN_FORMATS = range(WITH_RUN_FORMATS, SUPPORTED.newest + 1)
 TXN = (1, 1, 1)
 DECIDE = encode_decide(TXN, [7], True, 0)

@@ -5,15 +5,16 @@ import sys
 import tracemalloc
 
 import pytest
+from tests.support.alone import alone
 from tests.support.state_machines import SMALL, Log, Replica, words
 
-from comity.formats.versions import WITH_LARGE_COLLECTIONS
 from comity.store.commands import migration
 from comity.store.commands.excerpts import encode_fetch
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.execution import INTERNAL_ERROR, execute
 from comity.store.limits import StoreLimits
+from comity.store.old_formats import WITH_LARGE_COLLECTIONS
 from comity.store.scripts.fetched_keys import FetchedKeys
 from comity.store.types import element_transfer, large_sort, set_algebra
 from comity.store.types.streams import pel
@@ -178,6 +179,7 @@ def test_encoded_leaves_change_neither_replies_nor_stored_rows(monkeypatch, seed
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["COPY l other", "LREM l 0 often", "LREM l 0 rare"])
+@alone
 def test_rewriting_a_long_list_keeps_no_object_for_each_element(monkeypatch, command):
     encode_every_leaf(monkeypatch)
     monkeypatch.setattr(tree, "CUTS_PER_ENCODING", 50)
@@ -199,6 +201,7 @@ def test_rewriting_a_long_list_keeps_no_object_for_each_element(monkeypatch, com
     ("name", "before_member"),
     [(b"SADD", []), (b"RPUSH", []), (b"LPUSH", []), (b"ZADD", [b"0"]), (b"ZADD", [b"1.5"])],
 )
+@alone
 def test_adding_many_elements_needs_less_than_a_reference_for_each_argument(name, before_member):
     count, context = 5000, Replica(Log()).machine.context
     args = [name, b"k", *(word for number in range(count) for word in (*before_member, b"m%d" % number))]
@@ -245,6 +248,7 @@ def long_list(monkeypatch) -> Replica:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "DESC", "ALPHA", "BY w* GET # LIMIT 1 -1", "BY none DESC"])
+@alone
 def test_storing_a_sorted_list_never_holds_an_object_for_each_element(long_list, options):
     long_list.log.commands(words(f"SORT l {options} STORE out"))
     assert peak_bytes_of(long_list.catch_up) < LONG * ELEMENT_OBJECT_BYTES
@@ -252,6 +256,7 @@ def test_storing_a_sorted_list_never_holds_an_object_for_each_element(long_list,
 
 
 @pytest.mark.slow
+@alone
 def test_restoring_a_list_never_holds_an_object_for_each_element(long_list):
     payload = long_list.run(words("DUMP l"))[0].partition(b"\r\n")[2][:-2]
     long_list.log.commands([b"RESTORE", b"out", b"0", payload])
@@ -260,6 +265,7 @@ def test_restoring_a_list_never_holds_an_object_for_each_element(long_list):
 
 
 @pytest.mark.slow
+@alone
 def test_copying_a_fetched_list_never_holds_an_object_for_each_element(long_list):
     reply = long_list.run(encode_fetch(1 << 30, 0, {b"l": None}))[0].partition(b"\r\n")[2][:-2]
     fetched, copy = FetchedKeys(0, 0), Replica(Log())

@@ -7,9 +7,9 @@ from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica
 from xxhash import xxh3_64_digest
 
-from comity.formats.versions import WITH_INDEXING_WINDOWS
 from comity.node.groups.log.victims import Victims
 from comity.store.engines.rocksdb import RocksEngine
+from comity.store.old_formats import WITH_INDEXING_WINDOWS
 from comity.store.search.activation import configure_command
 from comity.store.state.index_definition import Definition, Field
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from comity.formats.versions import WITH_DATABASES
 from comity.store.command_table import INTERNAL, arity_fits
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import INTERNAL_ERROR, execute_guarded
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_INTERNAL_ARITY_ERRORS
 from comity.store.scripts.lua import ScriptError, flags_of
 
 
@@ -21,7 +21,7 @@ def test_internal_command_without_arguments_reports_its_arity_only_in_the_new_fo
     names = [name for name, entry in INTERNAL.items() if not arity_fits(entry, 1)]
     assert names
     for name in names:
-        ctx.format = WITH_DATABASES
+        ctx.format = WITH_INTERNAL_ARITY_ERRORS
         assert execute_guarded(ctx, [name]).startswith(b"-ERR wrong number of arguments")
-        ctx.format = WITH_DATABASES - 1
+        ctx.format = WITH_INTERNAL_ARITY_ERRORS - 1
         assert execute_guarded(ctx, [name]) == INTERNAL_ERROR

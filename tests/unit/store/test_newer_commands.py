@@ -7,9 +7,9 @@ from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.security.rights import READS, key_accesses_of
 from comity.store.command_table import TABLE
+from comity.store.old_formats import WITH_ENTRY_FORMATS, WITH_REDIS_8_COMMANDS
 
 SETUP = (
     "SET s x|SET t y|HSET h f 1|ZADD z 5 a|GEOADD o 1 1 a|PFADD p|XADD x 1 f v|XADD x 2 f v|XADD x 3 f v|"
@@ -60,7 +60,7 @@ def prepared(cluster_format):
 
 @pytest.mark.parametrize("commands", REPLIES)
 def test_newer_command_has_the_reply_of_redis(commands):
-    replies = prepared(WITH_DATABASES).run(*map(words, commands.split("|")))
+    replies = prepared(WITH_REDIS_8_COMMANDS).run(*map(words, commands.split("|")))
     assert [parse_reply(reply) for reply in replies] == REPLIES[commands]
 
 
@@ -73,13 +73,15 @@ def test_newer_command_in_an_entry_of_format_8_fails_and_changes_nothing(command
 
 
 @pytest.mark.parametrize("name", ["HINCRBY", "HINCRBYFLOAT"])
-@pytest.mark.parametrize("cluster_format", [WITH_ENTRY_FORMATS, WITH_DATABASES])
+@pytest.mark.parametrize("cluster_format", [WITH_ENTRY_FORMATS, WITH_REDIS_8_COMMANDS])
 def test_increment_rejects_an_empty_field_from_format_9(name, cluster_format):
     replies = Replica(Log(format=cluster_format)).run([b"HSET", b"h", b"f", b""], words(f"{name} h f 1"))
-    assert replies[1].startswith(b"-ERR hash value is not") == (cluster_format == WITH_DATABASES)
+    assert replies[1].startswith(b"-ERR hash value is not") == (cluster_format == WITH_REDIS_8_COMMANDS)
 
 
-@pytest.mark.parametrize(("cluster_format", "size"), [(WITH_ENTRY_FORMATS, 12304), (WITH_DATABASES, 21)])
+@pytest.mark.parametrize(
+    ("cluster_format", "size"), [(WITH_ENTRY_FORMATS, 12304), (WITH_REDIS_8_COMMANDS, 21)]
+)
 def test_small_hyperloglog_is_sparse_from_format_9(cluster_format, size):
     commands = ["PFADD p a", "PFMERGE m p", "STRLEN p", "STRLEN m", "PFCOUNT m"]
     replies = Replica(Log(format=cluster_format)).run(*map(words, commands))

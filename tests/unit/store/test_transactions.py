@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_EXACT_WATCHES
 from comity.store.commands.transactions import encode_exec
+from comity.store.old_formats import WITH_EXACT_WATCHES
 from comity.store.state import deletions
 from comity.store.state.context import MAX_RECORDED_FLUSH_KEYS
 from comity.store.state.deletions import WATCH_BUCKETS

@@ -3,8 +3,9 @@
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import SUPPORTED, WITH_ENGINES, WITH_LARGE_COLLECTIONS
+from comity.formats.versions import SUPPORTED
 from comity.store.commands.transactions import encode_exec
+from comity.store.old_formats import WITH_ENGINES, WITH_LARGE_COLLECTIONS
 from comity.store.state import context
 from comity.store.types import elements
 

@@ -7,12 +7,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tools.docs.source_links import SOURCE_LINK, on_page_markdown
+from tools.docs.source_links import on_page_markdown
 
 ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "src" / "comity"
 PAGES = ROOT / "docs" / "contributing"
 LIFE, GUIDE = PAGES / "life-of-a-command.md", PAGES / "source-guide.md"
+SAFETY = SOURCE / "node" / "fast_path" / "README.md"
+RECIPES = [SOURCE / folder / "README.md" for folder in ("checkers", "node", "protocols", "store/types")]
+RECIPES += [GUIDE, ROOT / "benchmarks" / "shortcuts" / "README.md"]
 
 
 @functools.cache
@@ -32,16 +35,21 @@ def definitions(path):
 
 @pytest.mark.slow
 def test_linked_names_are_defined_in_the_linked_files():
-    links = [(text.strip("`"), PAGES / target) for text, target in SOURCE_LINK.findall(LIFE.read_text())]
+    links = [
+        (name, page.parent / target)
+        for page in (LIFE, SAFETY, SOURCE / "node" / "README.md")
+        for name, target in re.findall(r"\[`([^`]+)`\]\(([^)#]+(?:\.py|/))\)", page.read_text())
+    ]
     assert links
     assert [path for _, path in links if not path.exists()] == []
     assert [name for name, path in links if "/" not in name and name not in definitions(path)] == []
 
 
-@pytest.mark.parametrize("page", [LIFE, GUIDE], ids=lambda page: page.name)
-def test_named_methods_exist(page):
+def test_named_methods_exist():
     sources = {path: path.read_text() for path in SOURCE.rglob("*.py")}
-    named = re.findall(r"`([A-Z][a-z]\w*)\.(\w+)`", page.read_text())
+    named = re.findall(
+        r"`([A-Z][a-z]\w*)\.(\w+)`", "".join(page.read_text() for page in [LIFE, SAFETY, *RECIPES])
+    )
     assert named
     missing = [
         f"{owner}.{name}"
@@ -55,8 +63,9 @@ def test_named_methods_exist(page):
     assert missing == []
 
 
-def test_paths_in_the_source_guide_exist():
-    paths = re.findall(r"`(\w+/[\w/.]*)`", GUIDE.read_text())
+def test_paths_in_the_recipes_exist():
+    added = (SOURCE / "simulator" / "README.md").read_text().partition("## Adding a fault")[2]
+    paths = re.findall(r"`(\w+/[\w/.]*)`", added + "".join(page.read_text() for page in RECIPES))
     assert paths
     assert [path for path in paths if not (SOURCE / path).exists() and not (ROOT / path).exists()] == []
 

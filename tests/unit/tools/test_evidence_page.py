@@ -92,9 +92,4 @@ def test_shares_of_a_sample_ignore_later_catches() -> None:
     section = _build().random_mutants.section([sample])
     assert "| Harms data | 7 of 10 (70 %) | 8 of 10 (80 %) |" in section
     assert "| Goal for data | 70 %, met | 95 %, missed |" in section
-    survivors = [line.partition("`log.py::add` | ")[2] for line in section.splitlines() if "log.py" in line]
-    assert survivors == [
-        "data | all | nothing |",
-        "data | generated runs | `first` |",
-        "data | all | `later` |",
-    ]
+    assert "catches 9 of the sample's 10 harmful mutants. It misses 1 for data." in section

@@ -16,6 +16,8 @@ LEADING_NAME = re.compile(r"([A-Za-z_][\w.]*)(?:\(.*|=.*)?")
 CODE_LIKE = re.compile(r".*_.*|[A-Z][a-z].*")
 """A name with an underscore, or the name of a class. Other words in backticks are often data."""
 CONSTANT_ARGUMENT = re.compile(r"\w=([A-Z][A-Z_]+)\b")
+REMOVED = re.compile(r"^\| Removed \| Replacement \|\n(?:\|.*\n)+", re.MULTILINE)
+"""The upgrade page's table of removed names."""
 REPOSITORY_PATH = re.compile(r"(?:src|tests|tools|docs|examples|benchmarks|deploy)/[\w./-]*")
 
 FOREIGN = {
@@ -23,6 +25,8 @@ FOREIGN = {
     *("enable_ipv6", "tls_config", "basic_auth", "ComityClocksDiffer"),
     *("visibility_timeout", "acks_late", "pg_signal_backend", "verify_version"),
     *("failure_ttl", "result_ttl", "dead_max_jobs", "dead_message_ttl"),
+    *("ClientOptions", "WithRetry", "default_socket_timeout", "ClientSetInfoConfig.DISABLED"),
+    *("RedisClient.setOptions", "LettuceClientOptionsBuilderCustomizer"),
     *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD", "WITH_REVERSE"),
     *("Ki", "Mi", "Gi", "Ti", "TiB", "_s"),
 }
@@ -92,7 +96,7 @@ def test_pages_about_the_source_name_only_what_it_contains():
 @pytest.mark.slow
 def test_manual_names_only_what_the_repository_contains():
     known = words_in("src", "tests", "tools", "examples", "benchmarks", "deploy") | metric_names()
-    assert by_page(MANUAL, lambda text: unknown_names(text, known)) == {}
+    assert by_page(MANUAL, lambda text: unknown_names(REMOVED.sub("", text), known)) == {}
 
 
 def test_named_files_exist():

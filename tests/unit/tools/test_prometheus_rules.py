@@ -91,7 +91,6 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "node down": (DOWN, {}, {"NodeAway": A}),
     "lost disk": ({}, {"comity_absent_peers cause='lost-data'": 1}, {"NodeLostData": ""}),
     "blocked port": ({}, {"comity_absent_peers cause='unlinked'": 1}, {"NodeUnlinked": ""}),
-    "earlier release": ({"comity_build_info version='2'": None}, {}, {"VersionsDiffer": ""}),
     "mixed versions": (UPGRADED, {}, {"VersionsDiffer": ""}),
     "not finalized": (UPGRADED, UPGRADED, {"UpgradeUnfinalized": ""}),
     "not ready": ({"comity_ready": 0, ORDERS_SERVED: 0}, {}, {"NodeNotReady": A}),

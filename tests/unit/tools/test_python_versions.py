@@ -20,7 +20,7 @@ runpy.run_path(path, run_name="__main__")
 """
 
 
-@pytest.mark.parametrize("minor", [10, 11, 14, 15])
+@pytest.mark.parametrize("minor", [11, 13, 14, 15])
 def test_version_check_prints_one_line_only_for_unsupported_python(minor):
     command = [sys.executable, "-c", PRETEND, ROOT / "tools/environment.py", str(minor)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -29,7 +29,7 @@ def test_version_check_prints_one_line_only_for_unsupported_python(minor):
     else:
         (line,) = result.stderr.splitlines()
         assert result.returncode == 1
-        assert line.startswith("comity needs Python 3.11 to 3.14")
+        assert line.startswith("comity needs Python 3.14")
         assert f"is 3.{minor};" in line
 
 
@@ -61,8 +61,8 @@ def test_make_uses_a_supported_python_if_python3_is_too_new(name, tmp_path):
     assert f"\n{name} tools/environment.py" in plan_of_make_up(tmp_path, [name]).stdout
 
 
-@pytest.mark.parametrize(("supported", "arguments"), [([], []), (["python3.12"], ["PYTHON=python3"])])
+@pytest.mark.parametrize(("supported", "arguments"), [([], []), (["python3.14"], ["PYTHON=python3"])])
 def test_make_stops_if_it_finds_no_python_or_is_given_a_wrong_one(supported, arguments, tmp_path):
     result = plan_of_make_up(tmp_path, supported, *arguments)
     assert result.returncode != 0
-    assert "is 3.99; put one of those on the PATH" in result.stderr
+    assert "is 3.99; put python3.14 on the PATH" in result.stderr

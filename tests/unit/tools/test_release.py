@@ -9,7 +9,9 @@ from subprocess import CalledProcessError
 
 import pytest
 from tools.provenance import EVIDENCE, FIGURES, stamp
-from tools.release import BREAKING, CHANGELOG, VERSIONED, git, notes_for, release
+from tools.release import BREAKING, CHANGELOG, FORMATS, VERSIONED, git, notes_for, release, with_floor_raised
+
+from comity.formats.versions import FLOOR, SUPPORTED
 
 ROOT = Path(__file__).parents[3]
 
@@ -31,6 +33,12 @@ def test_version_that_does_not_match_changelog_is_rejected(
         notes_for(version, f"## Unreleased\n\n{notes}\n\n## {last} (2026-01-01)\n\n- old\n")
 
 
+def test_floor_rises_to_the_format_of_the_release() -> None:
+    source = (ROOT / FORMATS).read_text()
+    changed = set(with_floor_raised(source).splitlines()) - set(source.splitlines())
+    assert changed | {f"FLOOR = {FLOOR}"} == {f"FLOOR = {FLOOR}", f"FLOOR = {SUPPORTED.newest}"}
+
+
 def publish(figures, evidence):
     FIGURES.parent.mkdir(parents=True, exist_ok=True)
     FIGURES.write_text(json.dumps({"nodes": figures}))
@@ -46,7 +54,7 @@ def test_a_release_is_tagged_only_when_all_checks_pass(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")  # The user may sign commits, or have hooks.
-    for path in VERSIONED:
+    for path in (*VERSIONED, FORMATS):
         path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / path, path)
     CHANGELOG.write_text("## Unreleased\n\n- new\n")

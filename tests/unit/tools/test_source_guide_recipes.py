@@ -1,4 +1,4 @@
-"""The source guide's code works in the modules to which the guide adds it."""
+"""The code in the contributors' recipes works in the modules to which they add it."""
 
 import re
 from pathlib import Path
@@ -14,10 +14,15 @@ from comity.simulator.mutants.mutation import inserted
 from comity.store import execution
 from comity.store.types.strings import commands
 
-GUIDE = Path(__file__).parents[3] / "docs" / "contributing" / "source-guide.md"
+ROOT = Path(__file__).parents[3]
+GUIDES = [
+    ROOT / "docs" / "contributing" / "source-guide.md",
+    *(ROOT / "src" / "comity" / folder / "README.md" for folder in ("node", "simulator", "store/types")),
+]
 RECIPES = {
     section.partition("\n")[0]: blocks
-    for section in GUIDE.read_text().split("\n### ")
+    for guide in GUIDES
+    for section in re.split(r"\n###? ", guide.read_text())
     if (blocks := re.findall(r"```python\n(.*?)```", section, re.DOTALL))
 }
 
@@ -30,7 +35,7 @@ def added_to(module, code):
 
 
 def test_every_recipe_with_code_has_a_test():
-    assert list(RECIPES) == ["A command", "A setting", "A mutant"]
+    assert list(RECIPES) == ["A command", "Adding a setting", "Adding a mutant"]
 
 
 def test_command_reverses_a_string_and_keeps_its_ttl_from_its_format_on(monkeypatch):
@@ -44,17 +49,17 @@ def test_command_reverses_a_string_and_keeps_its_ttl_from_its_format_on(monkeypa
 
 
 def test_setting_checks_its_values_and_needs_the_new_format(monkeypatch):
-    (row,) = RECIPES["A setting"]
+    (row,) = RECIPES["Adding a setting"]
     ((name, setting),) = added_to(dynamic_config, f"added = {{{row}}}").items()
     monkeypatch.setitem(dynamic_config.SETTINGS, name, setting)
     assert dynamic_config.parse_setting(name, setting.default) == (name, setting.default)
-    assert dynamic_config.required_format(name, setting.default) == SUPPORTED.newest
+    assert dynamic_config.setting_of(name).since == SUPPORTED.newest
     with pytest.raises(dynamic_config.SettingError):
         dynamic_config.parse_setting(name, "0")
 
 
 def test_mutant_replaces_the_commit_rule():
-    (row,) = RECIPES["A mutant"]
+    (row,) = RECIPES["Adding a mutant"]
     (mutant,) = added_to(raft, f"added = [{row}]")
     with inserted(mutant):
         assert RaftLeader.quorum_match is RaftLeader.own_match

@@ -13,7 +13,7 @@ import pytest
 
 from comity.checkers import NEMESIS, Event, EventType, History, freeze
 from comity.replica import SeededRng
-from comity.workbench import WORKLOADS, Bounds, Result, Settings, report
+from comity.workbench import WORKLOADS, Bounds, Request, Result, Script, Settings, report
 from comity.workbench.harness import Harness
 from comity.workbench.messages import Body, NodeError, encode_line
 from comity.workbench.result import build_result
@@ -109,6 +109,25 @@ def test_unreplicated_nodes_fail_with_a_diagram(workload: str, tmp_path: Path) -
     report.write(result, tmp_path)
     assert "Messages starting at the" in (tmp_path / "report.html").read_text()
     assert (tmp_path / "why.svg").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_cut"),
+    [({}, True), ({"faults": ()}, False), ({"nodes": 1}, False), ({"faults": ("pause",)}, False)],
+)
+def test_nodes_are_partitioned_unless_other_faults_are_chosen(options: dict[str, Any], is_cut: bool) -> None:
+    result = run_workload("echo", Store("echo").answer, rate=5, **options)
+    assert any(event.f == "partition" for _, event in result.history.faults) == is_cut
+    assert (result.options["--faults"] == "partition") == is_cut
+
+
+def test_run_without_a_read_is_untested(monkeypatch: pytest.MonkeyPatch) -> None:
+    def requests(*_: object) -> Script:
+        yield Request({"type": "write", "key": 0, "value": 1}, 0, 1)
+
+    monkeypatch.setattr(WORKLOADS["lin-kv"], "requests", requests)
+    result = run_workload("lin-kv", Store("lin-kv").answer)
+    assert (result.status, result.explanation[:17]) == ("untested", "No read succeeded")
 
 
 def test_wrong_echo_fails_and_is_escaped_in_report(tmp_path: Path) -> None:
@@ -250,7 +269,8 @@ def test_control_characters_are_sanitized_and_explanation_appears_in_diagram(tmp
 )
 def test_result_names_what_the_run_left_out(options: dict[str, Any], words: str, tmp_path: Path) -> None:
     plain, changed = (
-        run_workload("unique-ids", Store("").answer, seconds=0.2, **each) for each in ({}, options)
+        run_workload("unique-ids", Store("").answer, seconds=0.2, **each)
+        for each in ({"faults": ()}, options)
     )
     assert [words in str(each.to_json()["assumptions"]) for each in (plain, changed)] == [True, False]
     report.write(plain, tmp_path)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Engine, TwoPhaseTransaction, event
 from sqlalchemy.exc import DBAPIError
@@ -20,7 +20,6 @@ from comity.blocks.commit import postgresql
 from comity.blocks.commit.dbapi import BUSY, ENDED, DriverParticipant, kind_of, new_xid, require_preparable
 from comity.pooling.transactions import IN_TRANSACTION, libpq_status
 
-T = TypeVar("T")
 _PLAIN = {"stream_results": False, "yield_per": None}
 """Options for statements that a server-side cursor cannot run."""
 _EARLY_COMMIT = "commit() was refused: the coordinator commits at the end of its block"
@@ -249,7 +248,7 @@ def _ping(connection: Connection) -> None:
     connection.rollback()
 
 
-def _retry_if_lost(connection: Connection, step: Callable[[], T]) -> T:
+def _retry_if_lost[T](connection: Connection, step: Callable[[], T]) -> T:
     try:
         return step()
     except DBAPIError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import secrets
 import threading
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -171,8 +170,7 @@ class DriverParticipant:
         ]
 
     def _require_idle(self) -> None:
-        if self._home.is_inherited:  # That is safe if no other process keeps using the connection.
-            warnings.warn(self._home.message, RuntimeWarning, stacklevel=2)
+        self._home.check()
         if self._is_closed:
             raise ConnectionError(
                 "the connection is closed; make a participant with a function that connects"

@@ -34,7 +34,7 @@ def notify(callback: Callable[..., object] | None, *arguments: object) -> bool:
             result.close()
             LOG.error("the callback %r %s", callback, _NOT_AWAITED)
             return False
-    except (Exception, SystemExit):  # On a thread, either would end the background work.
+    except Exception, SystemExit:  # On a thread, either would end the background work.
         LOG.exception("the callback %r failed", callback)
         return False
     return True

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol, Self
 
 from comity.blocks import _json_values
 from comity.blocks._arguments import AnyKey, key_bytes
@@ -38,7 +38,6 @@ _READS = 10
 """How many times the members are read within one lease period."""
 _MAX_READ_INTERVAL_S = 1.0
 _MAX_DATA_BYTES = 64 << 10
-_Store = TypeVar("_Store")
 
 
 @dataclass(frozen=True)
@@ -111,12 +110,12 @@ def _difference(old: dict[str, Entry], new: dict[str, Entry], is_member: bool) -
     )
 
 
-class _BaseGroup(Generic[_Store]):
+class _BaseGroup[AnyStore]:
     _IS_ASYNC: ClassVar[bool]
 
     def __init__(
         self,
-        store: _Store,
+        store: AnyStore,
         name: str,
         member: NodeId | None = None,
         data: object = None,
@@ -224,7 +223,7 @@ class _BaseGroup(Generic[_Store]):
         self._runtime.spawn(self._watch())
         try:
             is_ready = await self._wait(lambda view: view.is_ready, limit_s)
-        except (asyncio.CancelledError, KeyboardInterrupt):
+        except asyncio.CancelledError, KeyboardInterrupt:
             self._stop()
             raise
         if not is_ready and not self._is_closing:
@@ -306,8 +305,14 @@ class _BaseGroup(Generic[_Store]):
         return True
 
     async def _read(self) -> None:
-        is_ready = self._has_joined or not self._member
+        is_ready = self._view.is_ready or self._has_joined or not self._member
+        incarnation = self._lease.incarnation
         entries = await self._lease.read_entries()
+        if incarnation and self._member in entries:  # It may be replaced before it learns of its join.
+            is_ready = is_ready or entries[self._member].incarnation not in (
+                incarnation,
+                self._lease.incarnation,
+            )
         self._view = _View(entries, self._new_partitioner(list(entries)) if entries else None, is_ready)
         self._changed.send()
 

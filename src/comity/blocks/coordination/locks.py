@@ -92,6 +92,7 @@ class _BaseLock(_BaseLease):
 
     def _forget(self) -> None:
         self._slot_value, self.number, self._is_acquiring = "", 0, False
+        self._lapsed_value = ""
         self._ended, self._turns, self._turn = self._runtime.flag(), Turns(), None
 
     @property

@@ -12,20 +12,25 @@ from typing import NamedTuple
 from comity.blocks.coordination.checks import LOG
 from comity.blocks.coordination.election import _BaseElection
 from comity.blocks.coordination.locks import _BaseLock
+from comity.client.leases import SURVIVE_OUTAGES
 from comity.client.runtimes import Runtime
 
-PUT = """
+PUT = f"""{SURVIVE_OUTAGES}
 local name, id, version, data, duration, condition = unpack(ARGV)
 local held = redis.call('HGET', KEYS[1], name)
 local held_id, held_version = string.match(held or '', '^(%x+) (%d+) ')
 if held and not held_id then return 0 end
 local is_own = held_id == id
 if not (is_own or condition == 'always' or (condition == 'if-free' and not held)) then return 0 end
-if duration == '0' then return redis.call('HDEL', KEYS[1], name) end
 if not is_own or tonumber(held_version) < tonumber(version) then
   held = id .. ' ' .. version .. ' ' .. data
 end
-redis.call('HSETEX', KEYS[1], 'PX', duration, 'FIELDS', 1, name, held)
+if duration == '0' then
+  redis.call('HDEL', KEYS[1], name)
+else
+  redis.call('HSETEX', KEYS[1], 'PX', duration, 'FIELDS', 1, name, held)
+end
+survive_outages(KEYS[1], name)
 return 1
 """
 """The Lua script that takes or extends a member's field, or frees it if the duration is 0.
@@ -91,10 +96,16 @@ class MemberLease(_BaseLock):
         return entry is not None and not owner.startswith(entry.incarnation)
 
     async def _take(self, owner: str) -> tuple[int, int]:
+        if self._lapsed_value and await self._put(self._lapsed_value, self._lease_ms, "if-own"):
+            return 1, 0  # Its field has outlasted an outage, so watchers see no change.
+        self._lapsed_value = ""
         if not await self._put(owner, self._lease_ms, "if-free" if self.incarnation else "always"):
             return 0, self._lease_ms
         self.incarnation = owner.partition(" ")[0]
         return 1, 0  # A member has no fencing token.
+
+    def _hold(self, owner: str, number: int, sent_s: float) -> None:
+        super()._hold(self.incarnation, number, sent_s)
 
     async def _keep(self, owner: str, duration_ms: int) -> bool:
         is_kept = await self._put(owner, duration_ms, "if-own")

@@ -84,7 +84,7 @@ class _Wait:
     flag: _VirtualFlag
     timeout_s: float
 
-    def __await__(self) -> Generator[_Wait, None, None]:
+    def __await__(self) -> Generator[_Wait]:
         yield self
 
 

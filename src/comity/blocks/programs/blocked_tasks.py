@@ -1,7 +1,8 @@
 """A blocking call in a coroutine, which stops the tasks of its own process and nothing else.
 
 All tasks share one real thread, so the loop runs inside the call. Calls of several processes can nest,
-and an outer one returns only after the inner ones.
+and an outer one returns only after the inner ones. So a call can keep the tasks of chosen other processes
+from running inside it, which to them is a stall.
 """
 
 from __future__ import annotations
@@ -22,6 +23,15 @@ MAX_HELD_UP_NS = SECOND_NS
 _FOLDER = str(Path(__file__).parent)
 
 
+def may_run_inside(stalled: Life, other: Life) -> bool:
+    """Return whether the tasks of `other` may run while a coroutine of `stalled` stalls at a SQLite call.
+
+    If one made a long blocking call there, the stall could not end. So only likely rivals are let in.
+    """
+    is_rival = other.uses_sqlite_in_tasks or other.program is stalled.program
+    return is_rival and not other.is_test and (stalled.has_blocked or not other.has_blocked)
+
+
 class _Loop(Protocol):
     """What this needs of `loop.Loop`."""
 
@@ -40,9 +50,29 @@ class BlockedTasks:
         self._loop, self._caller = loop, caller
         self.limits: list[tuple[Callable[[], bool], int]] = []
         """The arguments of each `run_while` in progress. All but the first belong to a blocking call."""
+        self.calls: list[tuple[Callable[[Life], bool], list[Callback]]] = []
+        """For each call, the outermost first: whose tasks it keeps out, and their callbacks."""
+
+    def hold_back(self, life: Life, callback: Callback) -> bool:
+        """Keep a callback until a blocking call has returned, if it must not run inside that."""
+        for is_kept_out, behind in self.calls:
+            if is_kept_out(life):
+                behind.append(callback)
+                return True
+        return False
 
     def block(self, is_over: Callable[[], bool]) -> None:
-        """Run everything but the caller's tasks until `is_over()`."""
+        """Run everything but the caller's tasks until `is_over()`, and until a pause has ended."""
+        self.stall(is_over, lambda _: False, waits_out_pause=True)
+
+    def stall(
+        self,
+        is_over: Callable[[], bool],
+        is_kept_out: Callable[[Life], bool],
+        *,
+        waits_out_pause: bool = False,
+    ) -> None:
+        """Also keep out the tasks of others. So that they need not wait for it, a pause begins afterwards."""
         if not self.limits:
             raise RuntimeError("the run is over, so this call cannot block")  # As in a finalizer.
         life = self._loop.life
@@ -51,7 +81,7 @@ class BlockedTasks:
         give_up_ns = deadline_ns
 
         def is_blocked() -> bool:
-            return not life.is_over and (life.is_paused or not is_over())
+            return not life.is_over and ((waits_out_pause and life.is_paused) or not is_over())
 
         def is_needed() -> bool:
             nonlocal give_up_ns
@@ -59,14 +89,16 @@ class BlockedTasks:
                 give_up_ns = world.now_ns + MAX_HELD_UP_NS
             return is_blocked() and is_running() and world.now_ns < give_up_ns
 
-        others, before = [each for each, _ in outer], life.behind_call
+        others, was_blocked = [each for each, _ in outer], life.is_blocked
         behind: list[Callback] = []
-        life.behind_call = behind
+        life.is_blocked = True
+        self.calls.append((lambda other: other is life or is_kept_out(other), behind))
         try:
             with hooks.task_set_aside(state):
                 self._loop.run_while(is_needed, deadline_ns)
         finally:
-            life.behind_call = before
+            life.is_blocked = was_blocked
+            self.calls.pop()
             state.ready.extendleft(reversed(behind))
         if is_blocked():
             if is_running():

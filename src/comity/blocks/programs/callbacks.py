@@ -7,6 +7,7 @@ from collections import deque
 from contextvars import Context
 from typing import Any
 
+from comity.blocks.programs.preemption import Call
 from comity.simulator.runtime.event_loop import EventLoop
 
 
@@ -50,11 +51,21 @@ class LoopState(asyncio.AbstractEventLoop):
         self.ready: deque[Callback] = deque()
         self.failure: BaseException | None = None
         """The first error that must end the run."""
+        self.is_ending = False
+        """Whether the program has ended, and the run cleans up."""
+        self.shared_packages: set[str] = set()
+        """Those that the test shares among its processes on purpose."""
+        self.is_forked = False
+        """Whether it is the copy in a forked child of a simulated process."""
         self.remains: list[object] = []
         """What killed processes have left. Destroying it would run their `finally` blocks."""
 
     def add_timer(self, time_ns: int, callback: Callback) -> None:
         """Make a callback ready at a time of the simulator."""
+        raise NotImplementedError
+
+    def give_way(self, call: Call) -> int:
+        """Do as `Threads.give_way`."""
         raise NotImplementedError
 
     def fail(self, error: BaseException) -> None:

@@ -114,6 +114,10 @@ class Endpoint:
             self._outgoing.send(part)
         return len(part)
 
+    def delay(self, delay_ns: int) -> None:
+        """Let what it sends next arrive later."""
+        self._outgoing.delay(delay_ns)
+
     def shutdown(self) -> None:
         """End the outgoing stream."""
         if self._has_failed:

@@ -73,5 +73,5 @@ def check_hooks(program: Coroutine[Any, Any, Any]) -> None:
         python = f"{platform.python_implementation()} {platform.python_version()}"
         raise RuntimeError(
             f"run_async does not work on {python}, which lacks: {', '.join(lacking)}. "
-            "Use CPython 3.11 to 3.14, or a newer comity"
+            "Use CPython 3.14, or a newer comity"
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import socket
 from collections.abc import Iterable
 from ipaddress import IPv4Address
@@ -9,6 +10,7 @@ from typing import Any
 
 from comity.blocks.programs.lives import Machine
 from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.real_lookups import guard
 from comity.blocks.programs.substitutes import Substitutes
 
 LOOPBACK = "127.0.0.1"
@@ -41,6 +43,10 @@ class Hosts:
     def __init__(self, loop: Loop, names: Iterable[str]) -> None:
         self._loop = loop
         self.machines = {name: Machine(name) for name in names}
+
+    def has_name(self, name: str) -> bool:
+        """Return whether a resolver would take it for the name of a machine."""
+        return name.lower().removesuffix(".") in [each.lower() for each in list(self.machines)]
 
     def ip_of(self, machine: Machine) -> str:
         """Return the address of a machine."""
@@ -101,7 +107,8 @@ class Hosts:
     def replace_lookups(self, substitutes: Substitutes) -> None:
         """Answer the lookups of `socket`."""
         replace = substitutes.replace
-        replace(socket, "getaddrinfo", lambda _, *args, **kwargs: self.address_info(*args, **kwargs))
+        guard(self)
+        replace(_socket, "getaddrinfo", lambda _, *args, **kwargs: self.address_info(*args, **kwargs))
         replace(socket, "getnameinfo", lambda _, address, flags: self.name_info(address, flags))
         replace(socket, "gethostname", lambda _: self._loop.life.machine.name)
         replace(socket, "gethostbyname", lambda _, host: self.resolve(host))

@@ -25,6 +25,23 @@ def current_process() -> str:
     return OUTSIDE if life is None else life.machine.name
 
 
+def add_lines(process: str, lines: list[str]) -> None:
+    """Add the lines of a forked child."""
+    if _collecting:
+        _collecting[-1].add(process, lines)
+
+
+def divert(add: Callable[[list[str]], None]) -> None:
+    """In a forked child, pass all lines to `add`."""
+
+    def pass_on(_: object, lines: list[str]) -> None:
+        if lines:
+            add(list(lines))
+
+    for each in _collecting:
+        vars(each).update(add=pass_on, _unfinished={})
+
+
 class Output:
     """The last lines of one run. If `is_quiet`, what it prints goes nowhere else."""
 

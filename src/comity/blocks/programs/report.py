@@ -13,7 +13,7 @@ import hiredis
 from comity.blocks.programs.output import Output
 from comity.blocks.programs.traffic import NO_REPLY, Exchange, Tap
 from comity.node.clients.command_info import without_once
-from comity.node.clients.monitor import redacted_command
+from comity.node.clients.secret_arguments import redacted_command
 from comity.security.redaction import redact_url
 from comity.units import SECOND_NS
 
@@ -105,8 +105,7 @@ def _without_secrets(request: str) -> str:
 
 def _command_and_reply(words: list[bytes], reply: Any) -> tuple[str, str]:
     name = words[0].upper()
-    # Nodes do not know MIGRATE, and so not that it can carry a password.
-    shown = [words[0], HIDDEN.encode()] if name == b"MIGRATE" else redacted_command(words)
+    shown = redacted_command(words)
     command = " ".join(map(_word, shown[:MAX_TEXT_LENGTH]))
     if reply == b"OK" or (shown == words and name != b"CONFIG"):
         return command, _value(reply)

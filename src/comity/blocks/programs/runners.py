@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
 
 from comity.blocks.programs import hooks
-from comity.blocks.programs.lives import RUNNER_TASKS
+from comity.blocks.programs.lives import RUNNER_TASKS, THREAD_LOOP
 from comity.blocks.programs.loop import Loop
+from comity.blocks.programs.plain_tests import Finished
 from comity.blocks.programs.substitutes import Substitutes
+from comity.blocks.programs.thread_loops import replace_thread_loops, wait_for_tasks
 
 
 class _Runner:
@@ -19,9 +20,12 @@ class _Runner:
 
     def __init__(self, loop: Loop) -> None:
         self._loop, self._context = loop, copy_context()
+        self._context.run(THREAD_LOOP.set, None)
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
-    def run(self, work: Coroutine[Any, Any, Any], context: Context | None = None) -> Any:
+    def run(self, work: Coroutine[Any, Any, Any] | Finished, context: Context | None = None) -> Any:
+        if isinstance(work, Finished):
+            return None
         if not asyncio.iscoroutine(work):
             raise ValueError(f"a coroutine was expected, got {work!r}")
         context, errors = self._context if context is None else context, []
@@ -34,13 +38,7 @@ class _Runner:
                 errors.append(error)
 
         task = self._loop.create_task(main(), context=context)
-        if (signals := self._loop.threads.own_signals()) is not None:
-            signals.hand_to(None)  # The handlers belong where the coroutine runs.
-        try:
-            self._loop.threads.wait(task.done)
-        finally:
-            if signals is not None:
-                signals.hand_to(threading.current_thread())
+        wait_for_tasks(self._loop, task.done)
         if errors:
             raise errors.pop()
         return task.result()
@@ -70,13 +68,14 @@ def replace_runners(substitutes: Substitutes, loop: Loop) -> None:
         return runners.setdefault(runner, _Runner(loop)).run(coro, context)
 
     def refuse(*_: object) -> None:
-        loop.refuse("a second event loop", "use `asyncio.run`, or start an async function")
+        loop.refuse("a second event loop", "use `asyncio.run` or `asyncio.new_event_loop`")
 
     def set_running(real: Callable[[object], None], running: object) -> None:
         if running is not None and running is not loop:
             refuse()
         real(running)
 
+    replace_thread_loops(substitutes, loop)
     on_threads(asyncio, "run", run)
     on_threads(asyncio.Runner, "__enter__", lambda runner: runner)
     on_threads(asyncio.Runner, "get_loop", lambda _: loop)

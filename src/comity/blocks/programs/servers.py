@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -12,8 +11,6 @@ from comity.blocks.programs.lives import Life
 from comity.blocks.programs.sockets import Socket
 from comity.blocks.programs.transports import Transport
 
-_ALWAYS_WAITS_FOR_CLIENTS = sys.version_info >= (3, 12, 1)
-"""Before, `wait_closed` returns at once if the server is closed."""
 _CANCELLING_CLOSES_CLIENTS = "close_clients" in asyncio.Server.serve_forever.__code__.co_names
 """Whether this Python's `serve_forever` does so, which differs between patch releases."""
 
@@ -93,5 +90,4 @@ class Server(asyncio.AbstractServer):
         raise asyncio.CancelledError
 
     async def wait_closed(self) -> None:
-        if _ALWAYS_WAITS_FOR_CLIENTS or not self._closed.is_set():
-            await self._deserted.wait()
+        await self._deserted.wait()

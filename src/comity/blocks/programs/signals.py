@@ -9,6 +9,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -52,6 +53,8 @@ class Signals:
         self.main_thread: threading.Thread | None = None
         """The thread that calls `handle` while it waits. Without one, the event loop does."""
         self.handled_count = 0
+        self.wakeup_fd = -1
+        """As `signal.set_wakeup_fd` has set it."""
 
     def _end_run(self, number: int) -> None:
         name = getattr(number, "name", f"signal {number}")
@@ -63,6 +66,12 @@ class Signals:
         self._callbacks.clear()
         self._pending.clear()
         self._alarm_ns = None
+
+    def start_in_child(self, thread: threading.Thread) -> None:
+        """Keep what a fork keeps, which is the handlers and the mask. `thread` has forked."""
+        self._pending.clear()
+        self._callbacks.clear()
+        self._alarm_ns, self.main_thread = None, thread
 
     # -- handlers
 
@@ -141,6 +150,9 @@ class Signals:
                 if callback := self._callbacks.get(number):
                     self._soon(partial(self._call_back, callback))
                 self.handled_count += 1
+                if self.wakeup_fd != -1:
+                    with suppress(OSError):
+                        os.write(self.wakeup_fd, bytes([number]))
                 handler(int(number), inspect.currentframe())
             elif handler is signal.SIG_DFL and number not in _HARMLESS:
                 self._pending.clear()

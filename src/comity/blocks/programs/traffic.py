@@ -59,6 +59,8 @@ class Traffic:
         self.world = world
         self.is_frozen = False
         """Set after a failure, so that cleaning up does not displace what led to it."""
+        self.last_active_ns: dict[str, int] = {}
+        """When bytes of any protocol have last passed between each process or node and another."""
         self._numbers = itertools.count()
         self._last: dict[str, deque[Exchange]] = defaultdict(deque)
         self._unanswered: dict[str, list[Exchange]] = defaultdict(list)
@@ -105,6 +107,7 @@ class Tap:
     def sent(self, process: str, data: bytes) -> None:
         """Note bytes that the client has written."""
         self._process = process
+        self._note_activity()
         if self._is_redis is None:
             self._is_redis = data.startswith(b"*")
         if self._is_redis:
@@ -118,6 +121,7 @@ class Tap:
 
     def received(self, data: bytes) -> None:
         """Note bytes that have reached the client."""
+        self._note_activity()
         if self._is_redis:
             for reply in self._parse(self._replies, data):
                 self._note_reply(reply)
@@ -126,13 +130,17 @@ class Tap:
             if found := _HTTP_STATUS.search(self._head):
                 self._note_reply(found[1].decode("latin-1"))
 
+    def _note_activity(self) -> None:
+        last_ns = self._traffic.last_active_ns
+        last_ns[self._process] = last_ns[self._server] = self._traffic.world.now_ns
+
     def _parse(self, reader: hiredis.Reader, data: bytes) -> list[Any]:
         parsed = []
         reader.feed(data)
         try:
             while (item := reader.gets()) is not NO_REPLY:
                 parsed.append(item)
-        except (hiredis.ProtocolError, TypeError, ValueError, MemoryError):
+        except hiredis.ProtocolError, TypeError, ValueError, MemoryError:
             self._is_redis = False
         return parsed
 

@@ -1,4 +1,4 @@
-"""Keeps a failed assertion from vanishing in a future that is never read."""
+"""Keeps a failed assertion, or the error of a job, from vanishing in a future that is never read."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from comity.blocks.programs.callbacks import LoopState, is_verdict
 from comity.blocks.programs.hooks import anyio_classes, watch_gathering
+from comity.blocks.programs.lives import Life, current_life
 from comity.blocks.programs.substitutes import Substitutes
+from comity.blocks.programs.unseen import is_of_executor
 
 
 def watch_futures(substitutes: Substitutes, loop: LoopState) -> None:
@@ -28,26 +31,40 @@ def watch_futures(substitutes: Substitutes, loop: LoopState) -> None:
 
 
 def _watch_executors(substitutes: Substitutes, loop: LoopState) -> None:
-    """Fail the run at its end if a future of `concurrent.futures` holds a verdict that was never read."""
-    unread: dict[Future[Any], BaseException] = {}
+    """Fail the run at its end if a future of `concurrent.futures` holds an error that was never read.
+
+    An ordinary error counts only if a job has raised it, no callback waits for it, and its process has read
+    no other of its type: a loop over results ends at the first.
+    """
+    unread: dict[Future[Any], tuple[BaseException, Life | None]] = {}
+    followed: WeakSet[Future[Any]] = WeakSet()
+    seen: set[tuple[Life | None, type]] = set()
 
     def set_exception(real: Callable[..., None], future: Future[Any], exception: Any) -> None:
-        if exception is not None and is_verdict(exception):
-            unread[future] = exception
+        if exception is not None and (
+            is_verdict(exception) or (is_of_executor(exception) and not loop.is_ending)
+        ):
+            unread[future] = exception, current_life()
         real(future, exception)
 
     def read(real: Callable[..., Any], future: Future[Any], timeout: float | None = None) -> Any:
         try:
             return real(future, timeout)
         finally:
-            unread.pop(future, None)
+            if future in unread:
+                error, life = unread.pop(future)
+                seen.add((life, type(error)))
 
     def add_callback(real: Callable[..., None], future: Future[Any], fn: Callable[..., object]) -> None:
+        followed.add(future)
         real(future, partial(_noting_verdict, loop.fail, fn))  # The future would only log it.
 
     def report() -> None:
-        for error in unread.values():
-            error.add_note("raised in an executor, whose future nobody has read")
+        for future, (error, life) in unread.items():
+            is_excused = future in followed or (life, type(error)) in seen or (life and life.was_struck)
+            if is_excused and not is_verdict(error):
+                continue
+            error.add_note("raised in an executor, whose future was never read")
             loop.fail(error)
 
     substitutes.replace(Future, "set_exception", set_exception)

@@ -33,6 +33,7 @@ class Call:
         "copy",
         "deadline_s",
         "encoded",
+        "fetch",
         "future",
         "lost_s",
         "name",
@@ -61,6 +62,8 @@ class Call:
         self.owner = owner
         """Keeps the copy alive while the call waits. A copy that nothing refers to is closed."""
         self.copy: Callable[[Any], Any] = deepcopy
+        """Copies what an exception holds."""
+        self.fetch: Callable[[Any], Any] = deepcopy
         """Copies the result."""
         self.span: CallSpan | None = None
         self._claim = threading.Lock()

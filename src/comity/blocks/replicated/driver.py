@@ -52,7 +52,6 @@ class Driver(ABC):
 
     def __init__(self, new_copy: Callable[[Host], Copy], run: bytes) -> None:
         self.caller = os.urandom(CALLER_BYTES) + run
-        """It ends with the run, because release 0.5 parses all of `process`."""
         self.home = HomeProcess("this copy")
         self._namespace = _pid_namespace()
         self.process = f"{self._namespace}/{os.getpid():07}"

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 
 @dataclass(frozen=True)
-class Encoding(Generic[T]):
+class Encoding[T]:
     """How to replicate the instances of `cls`, but not of its subclasses. Pass it in `types`.
 
     `encode` returns any value that can be replicated, from which `decode` must restore the whole instance.

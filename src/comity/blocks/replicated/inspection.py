@@ -14,11 +14,19 @@ import inspect
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain, islice
-from types import CodeType, GetSetDescriptorType, MappingProxyType, MemberDescriptorType
+from itertools import chain, islice, pairwise
+from types import (
+    CellType,
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+)
 from typing import Any
 
 MISSING = object()
+NO_ARGUMENTS = "()"
 
 _CALL_FLAGS = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS | inspect.CO_GENERATOR | inspect.CO_COROUTINE
 _LOOKUPS = frozenset({"getattr", "hasattr", "setattr", "attrgetter", "methodcaller", "__getattribute__"})
@@ -67,6 +75,19 @@ def attributes(value: object) -> dict[str, Any]:
     return {name: each for name, each in found.items() if type(name) is str}
 
 
+def cell_values(function: FunctionType) -> dict[str, object]:
+    """Return the variables that a function takes from the functions around it."""
+    return dict(zip(function.__code__.co_freevars, map(cell_value, function.__closure__ or ()), strict=True))
+
+
+def cell_value(cell: CellType) -> object:
+    """Return the value of such a variable, or `MISSING`."""
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return MISSING
+
+
 def contents(value: Any, limit: int) -> tuple[int, list[Any]] | None:
     """Return the length and the first items of a built-in container, or None for any other value.
 
@@ -100,6 +121,12 @@ class Bytecode:
     assigned_cells: list[str] = field(default_factory=list)
     imports: list[tuple[int, str]] = field(default_factory=list)
     """The number of leading dots, and the module."""
+    paths: list[list[str]] = field(default_factory=list)
+    """Each variable that it reads, and the attributes that follow. A call may add `NO_ARGUMENTS`."""
+    variables: set[str] = field(default_factory=set)
+    """The local ones."""
+    aliases: dict[str, list[str]] = field(default_factory=dict)
+    """A variable that an `import` sets -> the module, and the name in it."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -132,7 +159,30 @@ def _listing(code: CodeType, summary: Bytecode) -> str:
             (summary.globals if is_global else summary.attributes).append(step.argval)
             if step.argval in _LOOKUPS:
                 summary.attributes.append(_looked_up(steps[index + 1 : index + 4]))
+    summary.variables.update(code.co_varnames, code.co_cellvars)
+    _note_paths([step for step in steps if step.opname not in {"PRECALL", "PUSH_NULL"}], summary)
     return repr(parts)
+
+
+def _note_paths(steps: list[dis.Instruction], summary: Bytecode) -> None:
+    path: list[str] = []
+    module = ""
+    for before, step in pairwise(steps):
+        names = step.argval if type(step.argval) is tuple else (step.argval,)  # Two instructions in one.
+        if step.opname == "IMPORT_NAME":
+            module = step.argval
+        elif step.opname.startswith("STORE_") and before.opname == "IMPORT_NAME":
+            summary.aliases[names[0]] = [module.partition(".")[0]]
+        elif step.opname.startswith("STORE_") and before.opname == "IMPORT_FROM":
+            summary.aliases[names[0]] = [module, before.argval]
+        if step.opname in {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"} or "LOAD_FAST" in step.opname:
+            summary.paths.append(path := [names[-1]])
+        elif step.opname in {"LOAD_ATTR", "LOAD_METHOD"}:
+            path.append(step.argval)
+        else:
+            if step.opname == "CALL" and not step.arg:
+                path.append(NO_ARGUMENTS)
+            path = []
 
 
 def _looked_up(arguments: list[dis.Instruction]) -> str:

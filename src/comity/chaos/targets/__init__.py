@@ -17,7 +17,7 @@ def find_target(name: str) -> type[Target]:
     """Return the target class with this name, or raise `Unusable`."""
     for module in pkgutil.iter_modules(__path__):
         importlib.import_module(f"{__name__}.{module.name}")
-    known = {kind.__module__.rpartition(".")[2]: kind for kind in Target.__subclasses__()}
+    known = {kind.__module__.rpartition(".")[2].replace("_", "-"): kind for kind in Target.__subclasses__()}
     if name not in known:
         raise Unusable(f"unknown target {name!r}: choose from {', '.join(sorted(known))}")
     return known[name]

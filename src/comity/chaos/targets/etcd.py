@@ -54,13 +54,13 @@ class Etcd(Target):
 
     def is_healthy(self, node: Member) -> bool:
         """Return whether the member serves a linearizable read."""
-        return "header" in _gateway_request(node, "kv/range", key="AA==")
+        return "header" in gateway_request(node, "kv/range", key="AA==")
 
     def leader(self) -> Member | None:
         """Return the member that claims leadership in the highest term, if any."""
         terms = {}
         for node in self.nodes:
-            status = {} if node.paused else _gateway_request(node, "maintenance/status")
+            status = {} if node.paused else gateway_request(node, "maintenance/status")
             if "leader" in status and status["leader"] == status["header"]["member_id"]:
                 terms[int(status["raftTerm"])] = node
         return terms[max(terms)] if terms else None
@@ -114,11 +114,11 @@ def _run_blocking(call: Coroutine[Any, Any, Any]) -> Any:
         raise ConnectionError(str(error)) from None
 
 
-def _gateway_request(node: Member, path: str, **request: str) -> dict[str, Any]:
+def gateway_request(node: Member, path: str, **request: str) -> dict[str, Any]:
     """Send a request to etcd's JSON gateway. Return the response, or an empty dict on failure."""
     try:
         with closing(http.client.HTTPConnection(node.host, node.port, timeout=2)) as connection:
             connection.request("POST", f"/v3/{path}", json.dumps(request))
             return dict(json.load(connection.getresponse()))
-    except (OSError, ValueError, http.client.HTTPException):
+    except OSError, ValueError, http.client.HTTPException:
         return {}

@@ -66,7 +66,7 @@ def _parent_pid(process: int) -> int | None:
     """Return the parent's process ID, or None if the process has exited."""
     try:
         state, parent = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[:2]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return None if state == b"Z" else int(parent)
 

@@ -100,16 +100,16 @@ class Clients:
         """Run `send` and record it as operation `f`. A result of False is a failed compare-and-set."""
         recorder = self._recorder
         process = recorder.process_of(threading.current_thread())
-        recorder.invoke(process, f, key, value, time_ns=time.monotonic_ns())
+        recorder.invoke(process, f, key, value)
         try:
             answer = send()
         except ConnectionError:
-            recorder.info(process, time_ns=time.monotonic_ns())
+            recorder.info(process)
             raise
         if answer is False:
-            recorder.fail(process, time_ns=time.monotonic_ns())
+            recorder.fail(process)
         else:
-            recorder.ok(process, answer if f == "GET" else "OK", time_ns=time.monotonic_ns())
+            recorder.ok(process, answer if f == "GET" else "OK")
         return answer
 
     def read_everything(self) -> dict[str, str | None]:
@@ -144,7 +144,7 @@ class TargetRun(Run):
         self.console.print(f"{target.version()} with {settings}")
         self.print_configuration()
         with self.history_file.open("wb") as stream, self.progress() as progress:
-            recorder = Recorder(JsonLinesWriter(stream).write)
+            recorder = Recorder(JsonLinesWriter(stream).write, time.monotonic_ns)
             task = progress.add_task("chaos", total=seconds, status="")
 
             def note(event: FaultEvent) -> None:

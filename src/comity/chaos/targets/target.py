@@ -78,6 +78,8 @@ class Target(Servers):
     setting_choices: ClassVar[Mapping[str, Sequence[str]]] = {}
     """The allowed values of each setting. The first is the default."""
     member_class: ClassVar[type[Member]] = Member
+    endpoints_per_node: ClassVar[int] = 1
+    """The network needs this many endpoints for each node. The nodes have the first ones."""
     nodes: list[Member]
 
     def __init__(self, nodes: int = 3, network: Network | None = None, /, **settings: str) -> None:
@@ -91,10 +93,14 @@ class Target(Servers):
             raise Unusable(missing)
         self.settings = {name: values[0] for name, values in self.setting_choices.items()} | settings
         numbers = range(1, nodes + 1)
-        self.network = network or Loopback(numbers)
+        self.network = network or Loopback(range(1, nodes * self.endpoints_per_node + 1))
         self.keep = False
         self.directory = Path(tempfile.mkdtemp(prefix="comity-target-"))
         self.nodes = [self.member_class(self.network.endpoint(number), self.directory) for number in numbers]
+
+    @property
+    def processes(self) -> Sequence[Member]:
+        return self.nodes
 
     @classmethod
     @abc.abstractmethod
@@ -135,7 +141,7 @@ class Target(Servers):
         """Wait until the given nodes (default: all) are healthy. Raise `NotConverged` or `ProcessFailed`
         otherwise.
         """
-        late = list(nodes or self.nodes)
+        late = list(nodes or self.processes)
 
         def ready() -> bool:
             for node in late:
@@ -152,7 +158,7 @@ class Target(Servers):
 
     def close(self) -> None:
         """Kill all servers and, unless `keep` is set, remove the directory."""
-        for node in self.nodes:
+        for node in self.processes:
             node.retire()
             node.kill()
         if not self.keep:

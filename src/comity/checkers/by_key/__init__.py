@@ -15,11 +15,13 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from operator import attrgetter
 
 from msgspec.structs import replace
 
-from comity.checkers.analysis import Analysis, analysis_of, is_informative
+from comity.checkers.ambiguity import reads_nil, with_both_meanings_of_nil
+from comity.checkers.analysis import Analysis, analysis_of
 from comity.checkers.by_key.parts import Finding, Part, Tally, decide_part, objects_in
 from comity.checkers.by_key.spill import Bucket, SpillFile
 from comity.checkers.datatypes import TRANSACTION_TYPES, data_type_named
@@ -79,8 +81,14 @@ class ByKey:
         self.jobs = jobs
         self.outcomes = Counter({outcome.value: 0 for outcome in Outcome})
         """The number of operations read, by outcome."""
-        self._has_informative_operation = False
-        self._tally = Tally(statistics=Counter(statistics_of(())))
+        self._has_nil_read = False
+        self._untested = {
+            each.nil_read: data_type_named(data_type, each)
+            for each in (semantics, semantics.alternative or semantics)
+        }
+        """The data type for each meaning of nil under which no operation so far could have failed."""
+        self._oversized = Tally()
+        self._tally = Tally()
         self._parts: list[list[Bucket]] = []
 
     def run(
@@ -98,19 +106,34 @@ class ByKey:
                 alone = self.jobs == 1 and backend == "loky"
                 workers = None if alone else stack.enter_context(open_workers(backend, self.jobs, notify))
                 self._divide_into_parts(spill, batches)
-                began_ns = self.limits.clock_ns()
-                self._check_parts(spill, workers, notify, progress)
-            tally = self._tally
-            verdicts = [
-                self._explain_violation(spill, each) for each in tally.violated[:MAX_EXPLAINED_VIOLATIONS]
-            ]
+                under = partial(self._analyse, spill, workers, notify, progress)
+                if self._has_nil_read:
+                    return with_both_meanings_of_nil(self.semantics, under)
+                return under(self.semantics)
+
+    def _analyse(
+        self,
+        spill: SpillFile,
+        workers: Workers | None,
+        notify: Notify,
+        progress: Progress,
+        semantics: Semantics,
+    ) -> Analysis:
+        self.data_type = data_type_named(self.data_type.name, semantics)
+        tally = self._tally = Tally(statistics=Counter(statistics_of(())))
+        tally.add(self._oversized)
+        began_ns = self.limits.clock_ns()
+        self._check_parts(spill, workers, notify, progress)
+        verdicts = [
+            self._explain_violation(spill, each) for each in tally.violated[:MAX_EXPLAINED_VIOLATIONS]
+        ]
         rest = tally.violated[MAX_EXPLAINED_VIOLATIONS:] + tally.unknown
         verdicts += [each.beside_violation if tally.violated else each.verdict for each in rest]
         return analysis_of(
             self.data_type.name,
             {MODEL: verdicts[0].status if verdicts else Status.VALID},
             verdicts,
-            tested=self._has_informative_operation,
+            tested=semantics.nil_read not in self._untested,
             operations=self.outcomes.total(),
             keys=tally.keys.total(),
             seconds=(self.limits.clock_ns() - began_ns) / 1e9,
@@ -125,9 +148,13 @@ class ByKey:
     def _count_outcomes(self, batches: Iterable[list[Operation]]) -> Iterator[list[Operation]]:
         for batch in batches:
             self.outcomes.update(map(attrgetter("outcome"), batch))
-            self._has_informative_operation = self._has_informative_operation or any(
-                is_informative(each, self.semantics) for each in batch
-            )
+            self._untested = {
+                meaning: each
+                for meaning, each in self._untested.items()
+                if not any(map(each.can_fail, batch))
+            }
+            if self.semantics.alternative is not None and not self._has_nil_read:
+                self._has_nil_read = any(map(reads_nil, batch))
             yield batch
 
     def _divide_into_parts(self, spill: SpillFile, batches: Iterable[list[Operation]]) -> None:
@@ -163,7 +190,7 @@ class ByKey:
             ),
         )
         finding = Finding((bucket.operations, 0), -1, verdict, verdict)
-        self._tally.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
+        self._oversized.add(Tally(keys=Counter([Status.UNKNOWN]), unknown=[finding]))
 
     def _limits_of(self, number: int) -> Limits:
         """Return the limits of part `number`, less the memory that its operations take."""

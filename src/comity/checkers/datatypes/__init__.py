@@ -75,14 +75,12 @@ OPTIONS_BY_TYPE: Final = {
 }
 """The fields of `Semantics` that can change a verdict on each data type. Other types use none."""
 
-_ALIASES = {"commands": "kv"}
-
 
 def data_type_named(name: str, semantics: Semantics | None = None) -> DataType:
     """Return the named data type, configured with `semantics`. Raises `UnsuitableHistory` for an unknown
     name.
     """
-    found = DATA_TYPES.get(_ALIASES.get(name, name))
+    found = DATA_TYPES.get(name)
     if found is None:
         names = ", ".join([*DATA_TYPES, *TRANSACTION_TYPES])
         raise UnsuitableHistory(f"unknown data type {name!r}: choose from {names}")

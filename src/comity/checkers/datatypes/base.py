@@ -147,6 +147,12 @@ class DataType(abc.ABC):
             return False
         return operation.outcome is Outcome.OK or not self.observes(operation)
 
+    def can_fail(self, operation: Operation) -> bool:
+        """Return True if the operation's outcome could contradict the type, as a read's can and a plain
+        write's cannot. A history without such an operation is untested.
+        """
+        return operation.outcome is not Outcome.INFO and self.counts(operation)
+
     def effect(self, operation: Operation) -> Hashable:
         """Return a key that is equal for operations with the same effect. By default each operation is
         distinct.

@@ -30,6 +30,10 @@ class Set(DataType):
     def observes(self, operation: Operation) -> bool:
         return operation.f in {"read", "contains"}
 
+    def can_fail(self, operation: Operation) -> bool:
+        has_reply = self.observes(operation) or isinstance(operation.result, bool)
+        return has_reply and super().can_fail(operation)
+
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value
 
@@ -86,6 +90,9 @@ class Queue(DataType):
             and operation.result is None
         )
 
+    def can_fail(self, operation: Operation) -> bool:
+        return operation.f != self.put_operation and super().can_fail(operation)
+
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value
 
@@ -128,6 +135,9 @@ class List(DataType):
 
     def observes(self, operation: Operation) -> bool:
         return operation.f in {"read", "len"}
+
+    def can_fail(self, operation: Operation) -> bool:
+        return operation.f in {"read", "len", "pop"} and super().can_fail(operation)
 
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value

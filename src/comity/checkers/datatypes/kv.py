@@ -92,6 +92,14 @@ class KeyValue(CasRegister):
             return False
         return super().counts(operation)
 
+    def can_fail(self, operation: Operation) -> bool:
+        f = operation.f
+        if not super().can_fail(operation) or f in DELETES or f == "append":
+            return False
+        if f == "txn":
+            return any(micro[0] == "r" for micro in self._micro_operations(operation))
+        return f != "SET" or bool(set_options(operation) & {"NX", "XX", "GET"})
+
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value
 

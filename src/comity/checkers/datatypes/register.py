@@ -42,6 +42,9 @@ class Register(DataType):
             return False
         return super().counts(operation)
 
+    def can_fail(self, operation: Operation) -> bool:
+        return operation.f not in WRITES and super().can_fail(operation)
+
     def effect(self, operation: Operation) -> Hashable:
         return operation.f in WRITES, operation.value
 

@@ -30,6 +30,10 @@ class Counter(DataType):
     def observes(self, operation: Operation) -> bool:
         return operation.f == "read"
 
+    def can_fail(self, operation: Operation) -> bool:
+        has_reply = operation.f == "read" or operation.result not in (None, operation.value)
+        return has_reply and super().can_fail(operation)
+
     def effect(self, operation: Operation) -> Hashable:
         return (self._delta(operation),)
 
@@ -107,6 +111,9 @@ class Bank(DataType):
 
     def observes(self, operation: Operation) -> bool:
         return operation.f == "read" and self._initial is not None
+
+    def can_fail(self, operation: Operation) -> bool:
+        return operation.f == "read" and super().can_fail(operation)
 
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value
@@ -306,6 +313,12 @@ class MultiRegister(DataType):
 
     def observes(self, operation: Operation) -> bool:
         return all(step[0] in {"read", "r"} for step in self._steps(operation))
+
+    def can_fail(self, operation: Operation) -> bool:
+        return super().can_fail(operation) and any(
+            f in {"read", "r"} and not (value is None and self._nil_is_wildcard)
+            for f, _, value in self._steps(operation)
+        )
 
     def effect(self, operation: Operation) -> Hashable:
         return operation.f, operation.value

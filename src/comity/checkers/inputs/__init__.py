@@ -16,6 +16,9 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import BinaryIO, NamedTuple, cast
 
+from msgspec.structs import replace
+
+from comity.checkers.ambiguity import CONTRADICTING_TIMES, in_order_of_times
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, HistoryBuilder, Operation
 from comity.checkers.inputs.edn_events import ELLE_EDN, JEPSEN_EDN, KNOSSOS_EDN, PORCUPINE_KV
@@ -114,8 +117,8 @@ class _PeekedStream:
     """A UTF-8 stream whose first bytes were read for format detection and are replayed."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        self.head, self._stream = utf8_stream(stream, SNIFF_BYTES)
-        self._unread_head = self.head
+        self._stream = utf8_stream(stream)
+        self.head = self._unread_head = self._stream.read(SNIFF_BYTES)
         self.bytes_read = 0
         """The bytes of the lines read after the one in which `head` ends, since the caller last reset this
         counter.
@@ -151,6 +154,10 @@ def _choose_format(stream: BinaryIO, source: str, format_name: str | None) -> tu
     chosen = format_named(format_name) if format_name is not None else detect(peeked.head, source)
     if format_name == "json" and JSON_ARRAY.recognises(peeked.head):
         chosen = JSON_ARRAY
+    if format_name is None:
+        chosen = replace(chosen, allows_ambiguity=False)
+    else:
+        chosen = replace(chosen, semantics=replace(chosen.semantics, alternative=None))
     return chosen, peeked
 
 
@@ -200,7 +207,7 @@ def _position(stream: BinaryIO) -> int:
     raw = getattr(stream, "fileobj", None) or stream
     try:
         return int(raw.tell())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -208,13 +215,16 @@ def open_history(
     path: str | os.PathLike[str],
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
+    *,
+    order: str | None = None,
 ) -> Reading:
     """Read a whole history file and infer its format and data type.
 
-    The path "-" is standard input, and a gzip file is decompressed. Raises the errors of
-    `read_events`, and `HistoryError` if the events do not form a valid history.
+    The path "-" is standard input, and a gzip file is decompressed. `order` is "lines" or "times", for a file
+    in which they disagree. Raises the errors of `read_events`, and `HistoryError` if the events do not form a
+    valid history.
     """
-    return interpret_history(path, format_name, progress, Interpreter())
+    return interpret_history(path, format_name, progress, Interpreter(order=order))
 
 
 def interpret_history(
@@ -234,7 +244,12 @@ def interpret_history(
                 add(event)
             except HistoryError as error:
                 raise error.at(source, number) from None
-    return _reading_of(builder.build(), chosen, interpreter)
+    history = builder.build()
+    if interpreter.has_contradicting_times and interpreter.order == "times":
+        return _reading_of(in_order_of_times(history), chosen, interpreter)
+    reading = _reading_of(history, chosen, interpreter)
+    reading.history.has_contradicting_times = interpreter.has_contradicting_times
+    return reading
 
 
 def _reading_of(as_written: History, chosen: Format, interpreter: Interpreter) -> Reading:
@@ -255,9 +270,9 @@ def stream_history(
 
     Yields a `Reading` of the first batch, and an iterator over all operations in batches. Each batch is in
     completion order, except the last, which also has the operations that never completed and is in invocation
-    order.
+    order. A stream cannot be sorted, so times that contradict its order raise `HistoryError`.
     """
-    source = os.fspath(path)
+    source, interpreter = os.fspath(path), interpreter or Interpreter()
     with _open(source) as stream:
         chosen, peeked = _choose_format(stream, source, format_name)
         builder = HistoryBuilder(reuse=chosen.reuse)
@@ -269,6 +284,9 @@ def stream_history(
                     builder.add(event)
                 except HistoryError as error:
                     raise error.at(source, number) from None
+                if interpreter.has_contradicting_times:
+                    hint = "pass --order lines to ignore them, or sort the file by time, or pass --whole"
+                    raise HistoryError(f"{CONTRADICTING_TIMES}: {hint}", source, number)
                 if peeked.bytes_read > BATCH_BYTES:
                     peeked.bytes_read = 0
                     yield builder.take()
@@ -277,7 +295,7 @@ def stream_history(
         batches = filter(None, completed())
         first: list[Operation] = next(batches, [])
         as_written = History(first, (), 0)
-        reading = _reading_of(as_written, chosen, interpreter or Interpreter())
+        reading = _reading_of(as_written, chosen, interpreter)
         yield reading, split_independent_batches(chain([first], batches), reading.history is not as_written)
 
 
@@ -285,6 +303,8 @@ def read_history(
     path: str | os.PathLike[str],
     format_name: str | None = None,
     progress: Callable[[int], None] | None = None,
+    *,
+    order: str | None = None,
 ) -> History:
     """Read a history file like `open_history`, but return only the history."""
-    return open_history(path, format_name, progress).history
+    return open_history(path, format_name, progress, order=order).history

@@ -111,6 +111,6 @@ KNOSSOS_EDN = Format(
     recognises=_is_edn,
     parse=_parse,
     allows_ambiguity=True,
-    semantics=Semantics(initial=0, nil_read="wildcard", failed_cas="did-not-happen"),
+    semantics=Semantics(initial=0, nil_read="wildcard", alternative=Semantics()),
     reuse=True,
 )

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from comity.checkers.errors import HistoryError
-from comity.checkers.history import Event, EventType, Process
+from comity.checkers.history import NEMESIS, Event, EventType, Process
 
 GUESSES = {
     "missing_f": "an event without f is a transaction",
@@ -49,10 +49,18 @@ def plain_names(fields: Mapping[Any, Any]) -> dict[str, Any]:
 class Interpreter:
     """Interprets one file, and remembers what it had to guess.
 
-    `failed_cas` and `cas_error` override the format's conventions.
+    `failed_cas` and `cas_error` override the format's conventions. `order` says whether the "lines" or the
+    "times" order the events.
     """
 
-    def __init__(self, failed_cas: str | None = None, cas_error: str | None = None) -> None:
+    def __init__(
+        self, failed_cas: str | None = None, cas_error: str | None = None, order: str | None = None
+    ) -> None:
+        if order not in (None, "lines", "times"):
+            raise HistoryError(f"--order must be lines or times, not {order!r}")
+        self.order = order
+        self.has_contradicting_times = False
+        """Whether the times have put an invocation and a completion in another order than the lines."""
         self.guesses: set[str] = set()
         """The keys of `GUESSES` that have applied so far."""
         self.applied_cas_error: str | None = None
@@ -71,12 +79,31 @@ class Interpreter:
         failures_observe = (self._failed_cas or default_failed_cas) == "compare-failed"
         if failures_observe and (self._cas_error or default_cas_error) == "omit":
             records = self._without_rejected_cas(records)
+        if self.order != "lines":
+            records = self._compare_times(records)
         for line, each in records:
             if failures_observe and _is_cas_with_other_error(each):
                 self.applied_cas_error = "keep"
             assert each.process is not None
             assert each.f is not None
             yield line, Event(each.process, each.type, each.f, each.key, each.value, each.time)
+
+    def _compare_times(self, records: Records) -> Records:
+        invoked = completed = float("-inf")
+        for record in records:
+            each = record[1]
+            if (
+                (time := each.time) is not None
+                and each.type is not EventType.INFO
+                and each.process != NEMESIS
+            ):
+                if each.type is EventType.INVOKE:
+                    self.has_contradicting_times |= time < completed
+                    invoked = max(invoked, time)
+                else:
+                    self.has_contradicting_times |= time < invoked
+                    completed = max(completed, time)
+            yield record
 
     def _fill_in(self, records: Records, allows_ambiguity: bool) -> Records:
         """Supply each missing `f`, process and invocation."""

@@ -12,7 +12,7 @@ from comity.checkers.inputs.interpreter import Records
 from comity.checkers.inputs.json_lines import parse_fields
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
 from comity.parsing import TOO_DEEP
-from comity.parsing.decoding import CHUNK_BYTES, wrong_encoding
+from comity.parsing.decoding import CHUNK_BYTES, WRONG_ENCODING
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _scan_value = json.JSONDecoder(parse_int=str).raw_decode
@@ -36,7 +36,7 @@ class _Cursor:
             self._text, self._position = unread + self._decoder.decode(chunk, not chunk), 0
         except UnicodeDecodeError as error:
             line = self.line + unread.count("\n") + error.object.count(b"\n", 0, error.start)
-            raise HistoryError(wrong_encoding(), "", line) from None
+            raise HistoryError(WRONG_ENCODING, "", line) from None
         return bool(chunk)
 
     def _advance(self, end: int) -> str:

@@ -12,7 +12,7 @@ from comity.checkers.history import Event, History, freeze, thaw
 from comity.checkers.inputs.interpreter import Fields, Records, plain_names
 from comity.checkers.inputs.lines import Format, split_lines
 from comity.parsing import MAX_DEPTH, TOO_DEEP
-from comity.parsing.decoding import wrong_encoding
+from comity.parsing.decoding import WRONG_ENCODING
 from comity.parsing.nesting import is_value_too_deep
 
 DEPTH_LIMIT = MAX_DEPTH
@@ -66,7 +66,7 @@ def parse_fields(text: bytes) -> Fields | None:
         if not text.strip():
             return None
         is_utf8 = text.decode(errors="ignore").encode() == text
-        raise HistoryError(f"not JSON: {error}" if is_utf8 else wrong_encoding()) from None
+        raise HistoryError(f"not JSON: {error}" if is_utf8 else WRONG_ENCODING) from None
     except RecursionError:
         raise HistoryError(TOO_DEEP) from None
     value, key = fields.value, fields.key

@@ -11,7 +11,7 @@ from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event
 from comity.checkers.inputs.interpreter import Interpreter, Records
 from comity.checkers.semantics import Semantics
-from comity.parsing.decoding import wrong_encoding
+from comity.parsing.decoding import WRONG_ENCODING
 
 LINE_LIMIT_BYTES = 16 * 1024 * 1024
 
@@ -34,7 +34,9 @@ class Format(msgspec.Struct, frozen=True, kw_only=True):
     reuse: bool = False
     """True if a process may continue after an indeterminate operation."""
     allows_ambiguity: bool = False
-    """True if an event may lack its process even when operations overlap or other events have one."""
+    """True if, once the user has named this format, an event may lack its process even when operations
+    overlap or other events have one.
+    """
 
     def events(self, stream: BinaryIO, interpreter: Interpreter | None = None) -> Iterator[tuple[int, Event]]:
         """Parse and interpret a stream, and yield (1-based line number, event)."""
@@ -60,4 +62,4 @@ def text_lines(stream: BinaryIO) -> Iterator[tuple[int, str]]:
         try:
             yield number, line.decode().replace("\r\n", "\n")
         except UnicodeDecodeError:
-            raise HistoryError(wrong_encoding(), "", number) from None
+            raise HistoryError(WRONG_ENCODING, "", number) from None

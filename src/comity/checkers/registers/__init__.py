@@ -15,6 +15,7 @@ import msgspec
 
 from comity.checkers.history import History, Operation
 from comity.checkers.models import OPT_IN_MODELS, SINGLE_OBJECT_MODELS
+from comity.checkers.registers.convergence import QUIESCENCE_EVENTS, convergence
 from comity.checkers.registers.describe import describe_operation, value_of
 from comity.checkers.registers.problem import INITIAL, RegisterHistory, applies, in_order
 from comity.checkers.registers.regular import wrong_read
@@ -42,8 +43,6 @@ from comity.checkers.verdict import Edge, Limits, Status, Verdict
 
 MODELS = SINGLE_OBJECT_MODELS[1:]
 """The models that apply to plain registers by default, except linearizability."""
-QUIESCENCE_EVENTS = frozenset({"quiesce", "quiescent", "final"})
-"""Names of nemesis events that mark quiescence: reads invoked after the last such event are final reads."""
 
 __all__ = ["MODELS", "QUIESCENCE_EVENTS", "Staleness", "applies", "check", "measure_staleness"]
 
@@ -54,9 +53,10 @@ def check(
     semantics: Semantics,
     limits: Limits,
     deadline_ns: int | None = None,
+    must_converge: bool = True,
 ) -> dict[str, Verdict]:
     """Return a verdict for each of `models`, in the given order. The history must satisfy `applies`."""
-    return _Check(history, semantics, limits, deadline_ns).run(models)
+    return _Check(history, semantics, limits, deadline_ns, must_converge).run(models)
 
 
 def measure_staleness(
@@ -76,8 +76,14 @@ class _Check:
     """One check of a register history against models weaker than linearizability."""
 
     def __init__(
-        self, history: History, semantics: Semantics, limits: Limits, deadline_ns: int | None
+        self,
+        history: History,
+        semantics: Semantics,
+        limits: Limits,
+        deadline_ns: int | None,
+        must_converge: bool,
     ) -> None:
+        self.must_converge = must_converge
         self.history = history
         self.semantics = semantics
         self.limits = limits
@@ -127,7 +133,7 @@ class _Check:
         if model == "monotonic-writes":
             return self.from_conflict(model, monotonic_writes(problem, budget))
         if model == "eventual":
-            return self.check_eventual()
+            return self.check_eventual() if self.must_converge else self.verdict(model, Status.VALID)
         # The remaining models build bit sets of writes, so check the memory limit before allocating any.
         budget.check_memory(len(problem.writes) if model == "pram" else len(problem), len(problem.writes))
         if model == "writes-follow-reads":
@@ -172,31 +178,11 @@ class _Check:
         return None
 
     def check_eventual(self) -> Verdict:
-        """Check that, for each key, the last reads of all processes agree. Only reads invoked after the last
-        quiescence mark count, so a history without one passes.
-        """
-        marks = [place for place, event in self.history.faults if event.f in QUIESCENCE_EVENTS]
-        if not marks:
-            return self.verdict("eventual", Status.VALID)
-        final: dict[Any, dict[Any, int]] = {}
-        problem = self.problem
-        for place, o in enumerate(problem.operations):
-            if not problem.is_write[place] and o.invoked > marks[-1]:
-                final.setdefault(problem.keys[place], {})[o.process] = place
-        for key, reads in final.items():
-            places = list(reads.values())
-            for other in places[1:]:
-                if problem.writer[other] != problem.writer[places[0]]:
-                    first, second = problem.operations[places[0]], problem.operations[other]
-                    return self.verdict(
-                        "eventual",
-                        Status.VIOLATION,
-                        f"the final reads of key {key!r} disagree: process {first.process} read "
-                        f"{value_of(first)} and process {second.process} read {value_of(second)}.",
-                        (first, second),
-                        anomaly="divergence",
-                    )
-        return self.verdict("eventual", Status.VALID)
+        """Check that the final reads show convergence."""
+        status, explanation, witness, anomaly = convergence(self.history, self.problem)
+        if status is Status.VIOLATION:
+            explanation += "."
+        return self.verdict("eventual", status, explanation, witness, anomaly)
 
     def check_causal_convergence(self) -> Verdict:
         """Check causal convergence: one total order of writes in which each read returns the last write of

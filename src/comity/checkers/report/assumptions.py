@@ -8,9 +8,8 @@ from typing import Any, Literal, NamedTuple
 
 from comity.checkers.analysis import Analysis
 from comity.checkers.datatypes import OPTIONS_BY_TYPE
-from comity.checkers.history import History, Table, thaw
+from comity.checkers.history import Table, thaw
 from comity.checkers.inputs.interpreter import GUESSES, Interpreter
-from comity.checkers.registers import QUIESCENCE_EVENTS
 from comity.checkers.semantics import Semantics
 from comity.checkers.verdict import Limits, Status
 
@@ -51,6 +50,8 @@ def conventions(
         "nil_read": (semantics.nil_read, _MEANINGS[semantics.nil_read]),
         "failed_cas": (semantics.failed_cas, _MEANINGS[semantics.failed_cas]),
     }
+    if semantics.alternative is not None:
+        settings["nil_read"] = ("either", "both meanings of a read of nil give this verdict")
     names = ["format", "type", *OPTIONS_BY_TYPE.get(data_type, ())]
     if cas_error := interpreter.applied_cas_error:
         settings["cas_error"] = (cas_error, _MEANINGS[cas_error])
@@ -59,6 +60,13 @@ def conventions(
         value, meaning = settings[name]
         option = "--" + name.replace("_", "-")
         yield Assumption(name, value, "given" if name in given else "guessed", meaning, option)
+    if interpreter.order is not None:
+        yield Assumption(
+            "order", interpreter.order, "given", f"the {interpreter.order} order the events", "--order"
+        )
+    elif interpreter.has_contradicting_times:
+        meaning = "the times contradict the order of the lines, but both give this verdict"
+        yield Assumption("order", "either", "guessed", meaning, "--order")
     for name, meaning in GUESSES.items():
         if name in interpreter.guesses:
             yield Assumption(name, True, "guessed", meaning, None)
@@ -72,12 +80,8 @@ def _describe_initial(data_type: str, initial: Any) -> str:
     return f"the initial value is {json.dumps(thaw(initial))}"
 
 
-def bounds(history: History, analysis: Analysis, limits: Limits) -> Iterator[Assumption]:
+def bounds(analysis: Analysis, limits: Limits) -> Iterator[Assumption]:
     """Yield the limits that may have left something unchecked or undecided."""
-    has_final_reads = any(event.f in QUIESCENCE_EVENTS for _, event in history.faults)
-    if analysis.models.get("eventual") is Status.VALID and not has_final_reads:
-        meaning = "convergence (eventual) was not tested, because no quiesce event marks the final reads"
-        yield Assumption("no_quiescence", True, "limit", meaning, None)
     is_split = "parts" in analysis.statistics
     if is_split:
         yield Assumption("by_key", True, "limit", "only linearizability was checked, key by key", "--whole")

@@ -100,7 +100,9 @@ def headline(analysis: Analysis) -> list[tuple[str, Tone]]:
     colour.
     """
     if not analysis.tested:
-        return [("Nothing was tested", "unknown"), (": no operation received a response", "")]
+        return [("Nothing was tested", "unknown"), (": no operation could have failed", "")]
+    if analysis.status is Status.UNTESTED:
+        return [("Convergence was not tested", "unknown")]
     broken = _weakest(analysis, Status.VIOLATION)
     undecided = _weakest(analysis, Status.UNKNOWN)
     pieces: list[tuple[str, Tone]] = []

@@ -75,10 +75,10 @@ facts();
 for(const line of D.assumptions)make("li","",line,el("assumptions"));
 // Select the first verdict that can be drawn.
 const FIRST=D.verdicts.find(v=>v.cycle.length||v.order.length)??D.verdicts[0]??null;
-const NOT={violation:"not ",unknown:"undecided: "};
+const NOT={violation:"not ",unknown:"undecided: ",untested:"untested: "};
 function lead(){
  const box=el("lead"),v=FIRST;
- if(D.status==="untested"){box.textContent=D.total?"Every operation in this history has an unknown outcome.":"The history has no operations.";return}
+ if(D.status==="untested"){box.textContent=D.total?D.established[0].toUpperCase()+D.established.slice(1)+".":"The history has no operations.";return}
  if(!v||D.status==="valid"){box.textContent="The history satisfies every model that was checked.";return}
  if(v.anomaly){make("b",v.status,v.anomaly,box);box.append(": "+(v.meaning||v.explanation)+".")}
  else if(v.order.length&&v.stuck.length){
@@ -126,7 +126,7 @@ function lattice(){
   const c=own==="valid"?"ok":own==="violation"?"bad":"maybe",w=half(n);
   svg("title",{},g,`${n}: ${own}\n${meaning}`);
   svg("rect",{x:x-w,y:y-HIGH,width:2*w,height:2*HIGH,rx:14,fill:best?`var(--${c})`:own==="violation"?"var(--panel)":`var(--${c}-soft)`,
-   stroke:`var(--${c})`,"stroke-width":1.4,"stroke-dasharray":own==="unknown"?"5 3":"none"},g);
+   stroke:`var(--${c})`,"stroke-width":1.4,"stroke-dasharray":c==="maybe"?"5 3":"none"},g);
   words.get(n).forEach((text,line,all)=>{
    const t=svg("text",{x,y:y+4.5+(line-(all.length-1)/2)*14,"text-anchor":"middle"},g,text);
    t.style.fill=best?"var(--panel)":`var(--${c})`;t.style.fontWeight=best?700:500;
@@ -142,7 +142,7 @@ function lattice(){
  const list=el("models");list.textContent="";
  const frontier=D.models.filter(([n,own,weaker])=>strongest.has(n)||own!=="valid"&&weaker.every(w=>status.get(w)!==own));
  for(const [n,own,,meaning] of frontier.reverse().sort((a,b)=>strongest.has(b[0])-strongest.has(a[0])).slice(0,5)){
-  make("dt",own,(own==="violation"?"not ":own==="unknown"?"undecided: ":"")+n,list);make("dd","",meaning,list)}
+  make("dt",own,(NOT[own]??"")+n,list);make("dd","",meaning,list)}
  if(D.models.some(m=>m[1]==="unknown"))say({background:"var(--maybe-soft)",border:"1.5px dashed var(--maybe)"},"undecided");
 }
 lattice();

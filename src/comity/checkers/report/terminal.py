@@ -17,8 +17,13 @@ from comity.checkers.verdict import Status, Verdict
 
 SHOWN_VERDICTS = 4
 SHOWN_OPERATIONS = 16
-COLOURS = {Status.VALID: "green", Status.VIOLATION: "red", Status.UNKNOWN: "yellow"}
-STATUS_LABELS = {Status.VALID: "holds", Status.VIOLATION: "violated", Status.UNKNOWN: "unknown"}
+COLOURS = {
+    Status.VALID: "green",
+    Status.VIOLATION: "red",
+    Status.UNKNOWN: "yellow",
+    Status.UNTESTED: "yellow",
+}
+STATUS_LABELS = {Status.VALID: "holds", Status.VIOLATION: "violated"}
 
 
 def show(
@@ -37,13 +42,13 @@ def show(
         f"{outcomes['fail']:,} fail, {outcomes['info']:,} unknown), {escape(reading.format)}, read as "
         f"{escape(analysis.data_type)}, checked in {analysis.seconds:.2f} s"
     )
-    if not analysis.tested:
+    if analysis.status is Status.UNTESTED:
         _print_assumptions(console, assumptions)
-        console.print(f"\n[yellow bold]{analysis.status.value}[/]: {analysis.established}")
+        console.print(f"\n[yellow bold]{analysis.status.value}[/]: {escape(analysis.established)}")
         return
     table = Table(box=None, padding=(0, 2), show_header=False)
     for model, status in analysis.models.items():
-        table.add_row(f"  {model}", f"[{COLOURS[status]}]{STATUS_LABELS[status]}[/]")
+        table.add_row(f"  {model}", f"[{COLOURS[status]}]{STATUS_LABELS.get(status, status.value)}[/]")
     console.print(table)
     # Print a verdict only once even if several models share it.
     different = list({verdict.explanation: verdict for verdict in reversed(analysis.verdicts)}.values())[::-1]

@@ -92,3 +92,5 @@ MODEL.spec = Spec(
     reachable={"every node stores a write": lambda states: all(each.held.value for each in states.values())}
 )
 MUTANTS = {"no-write-back": NoWriteBack()}
+# A crash multiplies the states of three operations, so it is left to `--operations 2 --crashes 1`.
+MODEL.bounds = MUTANTS["no-write-back"].bounds = Bounds(operations=3, crashes=0)

@@ -141,7 +141,7 @@ class Synod(PlainSynod):
         method = getattr(self, name)
         try:
             inspect.signature(method).bind(*range(argument_count))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         return method.__module__ not in (__name__, PlainSynod.__module__)
 
@@ -200,7 +200,7 @@ class AnyVote(Synod):
         def _found(self) -> tuple[Ballot, bytes | None]:
             return min((vote for vote in self._promises.values() if vote[0] > NONE), default=(NONE, None))
 
-    bounds = Bounds(operations=3, clients=3)
+    bounds = Bounds(operations=3, clients=3, crashes=0)
     proposer = OldestVoteProposer
 
     def latest(self, votes: list[Vote]) -> Vote:
@@ -242,7 +242,7 @@ class CountsTwice(Synod):
             is_repeated = acceptor in self._voters.get(ballot, ())
             return self._acceptors if is_repeated else super()._count(acceptor, ballot)
 
-    bounds = Bounds(duplicates=1)
+    bounds = Bounds(crashes=0, duplicates=1)
     learner = CountingLearner
 
 

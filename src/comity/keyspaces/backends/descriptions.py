@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.formats.keyspace_names import database_keyspace
-from comity.formats.versions import SUPPORTED
-from comity.keyspaces import databases
+from comity.formats.keyspace_names import database_keyspace, key_prefix
+from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES
+from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, Origin
 from comity.placement import SLOTS, WHOLE
 from comity.protocols.engine.contract import DESCRIPTION, VALUES, Claim, Engine, Fenced, Rejected, Row, end_of
@@ -34,6 +34,21 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """For retired rows, the `Origin.batch` that has taken over, if any."""
     generation: int = 0
     """That of the owner's `Claim`."""
+    upgrade_s: int | msgspec.UnsetType = msgspec.UNSET
+    """For how long processes that read a newer format have used shared rows. Earlier releases ignore it."""
+    spared_from: str | msgspec.UnsetType = msgspec.UNSET
+    """The mark of a named keyspace, from format 17 on. Without a known one, all flushes spare it."""
+
+
+def stored_mark(cluster_format: int, keyspace: str, mark: str) -> str | msgspec.UnsetType:
+    """Return the `Description.spared_from` of a keyspace with this mark."""
+    return mark if cluster_format >= WITH_SPARED_KEYSPACES and key_prefix(keyspace) else msgspec.UNSET
+
+
+def mark_in(description: Description | None) -> str:
+    """Return the mark that a named keyspace gets with the rows that have this description, or none."""
+    mark = description.spared_from if description else None
+    return mark if isinstance(mark, str) and mark in spared.MARKS else spared.ALL
 
 
 def decode(row: Row) -> Description | None:
@@ -73,6 +88,7 @@ def description_of(catalogue: Catalogue, group: GroupSpec, cluster: str) -> Desc
         database=databases.database_of(catalogue, name),
         state=RETIRED,
         generation=Claim.parse(group.space).generation,
+        spared_from=stored_mark(catalogue.format, name, spared.mark_of(catalogue, name)),
     )
     move = catalogue.migrations.get(name)
     for state, shards in ((LIVE, catalogue.shards.get(name)), (COPYING, move.after if move else None)):
@@ -87,7 +103,7 @@ def description_of(catalogue: Catalogue, group: GroupSpec, cluster: str) -> Desc
 
 
 def advance(engine: Engine, claim: Claim, wanted: Description) -> None:
-    """Raise the stored state and format to those of `wanted`."""
+    """Raise the stored state and format to those of `wanted`, and store its mark."""
     while True:
         (row,) = engine.read(claim.latest, [DESCRIPTION])
         stored, after = decode(row), wanted
@@ -98,6 +114,7 @@ def advance(engine: Engine, claim: Claim, wanted: Description) -> None:
                 state=state,
                 successor=stored.successor or wanted.successor,
                 format=max(stored.format, wanted.format),
+                spared_from=(wanted.state != RETIRED and wanted.spared_from) or stored.spared_from,
             )
         elif wanted.state == RETIRED:
             return  # The catalogue no longer has its slots.
@@ -112,9 +129,20 @@ def raise_format(engine: Engine, name: str, lowest: int) -> Description:
         (row,) = engine.read(space, [DESCRIPTION])
         if (stored := decode(row)) is None:
             raise Rejected(f"the rows {name!r} have lost their description")
-        after = msgspec.structs.replace(stored, format=max(stored.format, lowest))
-        if after == stored or engine.write(space, [with_description(row, after)])[0]:
+        if stored.format >= lowest:
+            return stored
+        after = msgspec.structs.replace(stored, format=lowest, upgrade_s=msgspec.UNSET)
+        if engine.write(space, [with_description(row, after)])[0]:
             return after
+
+
+def add_upgrade_time(engine: Engine, name: str, before: Description, seconds: int) -> None:
+    """Add to the `upgrade_s` of a shared namespace, unless its description has changed since `before`."""
+    space = Claim(name).at(0)
+    (row,) = engine.read(space, [DESCRIPTION])
+    if decode(row) == before:
+        after = msgspec.structs.replace(before, upgrade_s=(before.upgrade_s or 0) + seconds)
+        engine.write(space, [with_description(row, after)])
 
 
 def join_shared(engine: Engine, name: str, cluster: str, database: int, cluster_format: int) -> Description:

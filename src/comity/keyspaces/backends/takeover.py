@@ -10,10 +10,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from comity.keyspaces import migrations
+from comity.keyspaces import migrations, spared
 from comity.keyspaces.backends.choice import Choice, Request, choose
 from comity.keyspaces.backends.datasets import survey
-from comity.keyspaces.backends.descriptions import Description, check_format, with_description
+from comity.keyspaces.backends.descriptions import (
+    Description,
+    check_format,
+    mark_in,
+    stored_mark,
+    with_description,
+)
 from comity.keyspaces.catalogue import ENGINE, Catalogue, DesiredState, KeyspaceError, Origin
 from comity.placement import HASH, WHOLE
 from comity.placement.shards import SLOT_BYTES
@@ -54,6 +60,7 @@ def plan(choice: Choice, request: Request, cluster: str, cluster_format: int, wa
         # After an interruption, the corrected and the mistaken descriptions must not form one dataset.
         dataset = f"{first_shard.name}-{generation}"
     first_origin = Origin(dataset=dataset, batch=dataset)
+    mark = spared.strongest(mark_in(each.description) for each in choice.shards.values())
     shards = {
         shard.name: Description(
             format=cluster_format,
@@ -64,6 +71,7 @@ def plan(choice: Choice, request: Request, cluster: str, cluster_format: int, wa
             partition=HASH if len(choice.shards) > 1 else stored[0].partition if stored else WHOLE,
             slots=slots,
             generation=generation,
+            spared_from=stored_mark(cluster_format, request.keyspace, mark),
         )
         for slots, shard in choice.shards.items()
     }
@@ -120,6 +128,8 @@ def with_attached(
     wanted = replace(wanted, partition=described[0].partition, shards=len(described))
     starts = (b"", *(each.slots[0].to_bytes(SLOT_BYTES) for each in described[1:]))
     catalogue = migrations.with_groups_replaced(catalogue, name, wanted, members, starts)
+    mark = spared.strongest([spared.mark_of(catalogue, name), *map(mark_in, described)])
+    catalogue = spared.with_mark(catalogue, name, mark)
     shards = dict(zip(catalogue.shards[name].groups, takeover.shards.items(), strict=True))
     groups = dict(catalogue.keyspaces)
     for group in catalogue.groups_of(name):

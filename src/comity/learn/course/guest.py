@@ -25,6 +25,8 @@ ALLOWED_MODULES = (
     *("__future__", "abc", "bisect", "collections", "collections.abc", "copy", "dataclasses", "enum"),
     *("functools", "heapq", "itertools", "json", "math", "operator", "random", "sys", "typing"),
 )
+LATE_IMPORTS = ("annotationlib", "hashlib", "inspect", "re", "warnings", "weakref")
+"""The allowed modules import these on first use, when no file can be opened any more."""
 FORBIDDEN_AUDIT_EVENTS = (
     "open",
     "os.",
@@ -166,7 +168,7 @@ def _serve_calls(source: bytes) -> None:
 
 def main() -> None:
     """Restart the node on each SIGUSR1, until a child process exits by itself."""
-    for name in ALLOWED_MODULES:
+    for name in (*ALLOWED_MODULES, *LATE_IMPORTS):
         __import__(name)
     vars(time).clear()  # A shared clock would make several exercises trivial.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))

@@ -123,6 +123,6 @@ class Sandboxes:
                 return Reply(fatal="nests values too deeply")
         except ConnectionError:
             return Reply(fatal="terminates its process")
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return Reply(fatal="returns data that is not plain JSON")
         return reply

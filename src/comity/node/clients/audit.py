@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from comity.node.clients.command_info import CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.secret_arguments import redacted_settings
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.dynamic_config import MAX_VALUE_LENGTH
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import host_in
@@ -23,7 +23,6 @@ from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.security.names import commands_named_by, name_of
-from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, find_subcommand, keys_of
@@ -212,6 +211,8 @@ class AuditTrail:
         if entry is not None and "admin" in entry.flags:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
+            if command.name == b"COMITY.IDENTIFY":
+                return None  # Fronts send it every second, and it records logins itself.
             if command.name == b"COMITY.BACKUP":
                 if not connection.login.take_backup_audit():
                     return None
@@ -284,14 +285,6 @@ def _printable(word: bytes) -> str:
     return word[:128].decode("utf-8", "backslashreplace")
 
 
-def _without_url_credentials(word: bytes) -> bytes:
-    if not may_hold_url_credentials(word):
-        return word
-    return (
-        redact_url_list(word.decode(errors="replace")).encode() if len(word) <= MAX_VALUE_LENGTH else b"***"
-    )
-
-
 def _redacted_args(name: str, args: list[bytes]) -> list[str]:
     """Return the words to log for an administrative command, without passwords or script bodies."""
     rest = args[2:] if "|" in name else args[1:]
@@ -304,8 +297,9 @@ def _redacted_args(name: str, args: list[bytes]) -> list[str]:
     elif name in ("config|set", "config|seton"):
         # Values may be passwords. Only those of `comity-*` settings, such as the audit policy, are logged.
         first = int(name == "config|seton")
+        rest = [*rest[:first], *redacted_settings(rest[first:])]
         rest = [
-            _without_url_credentials(word)
+            word
             for at, word in enumerate(rest)
             if at < first or at % 2 == first or rest[at - 1].lower().startswith(b"comity-")
         ]

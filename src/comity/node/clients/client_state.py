@@ -10,6 +10,7 @@ from comity.formats.resp import RequestParser
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.replica import NEVER
 from comity.security.rights import Permissions
+from comity.security.tokens import Token
 
 
 class Input(msgspec.Struct, eq=False):
@@ -43,6 +44,10 @@ class Login(msgspec.Struct, eq=False):
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""
+    certificate_issued_ms: int | None = None
+    """When that certificate was issued. None for a client within this process, which needs none."""
+    token: Token | None = None
+    """The access token with which the client has logged in."""
     follower: str = ""
     """The token with which a standby's follower has marked its connection; see `WriteGate`."""
     needs_acl_check: bool = False
@@ -82,7 +87,7 @@ class Options(msgspec.Struct, eq=False):
     reads_replicas: bool = False
     """Whether the client has sent READONLY, to read slots that other nodes own."""
     has_node_scope: bool = False
-    """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
+    """Whether subscriber counts and the CLIENT subcommands cover only this node, see COMITY.SCOPE."""
 
 
 class Tracking(msgspec.Struct, eq=False):

@@ -203,5 +203,5 @@ def _decode(reply: bytes) -> object:
     reader.feed(reply)
     try:
         return reader.gets()
-    except (hiredis.ProtocolError, TypeError):  # A map whose keys are arrays raises TypeError.
+    except hiredis.ProtocolError, TypeError:  # A map whose keys are arrays raises TypeError.
         return None

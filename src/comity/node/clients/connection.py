@@ -138,6 +138,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     is_tentative: bool = False
     """Whether this fork runs a combined pipeline, which gives up where a transaction would persist."""
+    needs_only_order: bool = False
+    """Whether that pipeline has only plain commands, which need not be atomic."""
     lockable_groups: frozenset[int] | None = None
     """For a combined pipeline, the numbers of the only groups that its two-phase commit may involve."""
     proxied_group: int = NO_GROUP
@@ -190,6 +192,9 @@ class Connection(msgspec.Struct, eq=False):
     """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
     then do not wait again for a group that is stalled.
     """
+    timed_out_groups: frozenset[int] = frozenset()
+    """The groups in which the current pipeline has timed out, most recently at `timed_out_ns`."""
+    timed_out_ns: int = 0
     is_plain: bool = False
     """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
     which `DirectDispatch` has submitted or whose reply is ready. Whatever may end that clears this flag.
@@ -234,6 +239,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether this fork waits for the end of an outage itself, because its siblings may have written."""
     asks_for_errors: bool = False
     """Whether the client is comity's own, and handles the errors of an outage itself."""
+    has_short_deadline: bool = False
+    """Whether the client's library resends a command that gets no prompt reply. See `ShortDeadlines`."""
     trial_position: int = -1
     """The value of `answered_commands` during which `is_on_trial` holds."""
 
@@ -412,8 +419,7 @@ class Connection(msgspec.Struct, eq=False):
     def may_combine(self) -> bool:
         """Return whether this is a client with no state that applies to just one of its next commands."""
         return self.number > 0 and not (
-            self.on_cluster_port
-            or self.is_uncounted
+            self.is_uncounted
             or self.multi.watches
             or self.multi.unconfirmed_watch
             or self.subscriber.subscriptions
@@ -435,11 +441,18 @@ class Connection(msgspec.Struct, eq=False):
 
     def on_waited(self) -> None:
         """Record that the current pipeline has been held up; see `has_waited`."""
-        self.has_waited = True
+        if not self.has_waited:
+            self.has_waited, self.timed_out_groups = True, frozenset()
+
+    def on_timed_out(self, now_ns: int) -> None:
+        """Like `on_waited`, for commands that their group has not served."""
+        self.on_waited()
+        self.timed_out_groups |= {self.group_id}
+        self.timed_out_ns = now_ns
 
     def begin_pipeline(self) -> None:
         """Give the next commands their own chance to wait for a stalled group."""
-        self.has_waited = False
+        self.has_waited, self.timed_out_groups = False, frozenset()
 
     def dispatch_wrapped(
         self, wrapper: list[bytes], inner: list[bytes], dispatch: Callable[[Connection], None]
@@ -476,8 +489,13 @@ class Connection(msgspec.Struct, eq=False):
             and self.original_command is None
             and self.recording is None
             and group_id == self.group_id
-            and (self.pending_reads is not None if kind == READ else self.mode == LOG)
+            and (self.has_joinable_reads if kind == READ else self.mode == LOG)
         )
+
+    @property
+    def has_joinable_reads(self) -> bool:
+        """Whether `pending_reads` is still unanswered. It may have ended before its round could start."""
+        return self.pending_reads is not None and not self.pending_reads.done
 
     def bar_pipelining(self) -> None:
         """Start no command until the outstanding ones are answered."""
@@ -502,7 +520,7 @@ class Connection(msgspec.Struct, eq=False):
 
     def join_pending_reads(self, request: Request) -> bool:
         """Add reads of any level to `pending_reads` and return True, if there are such."""
-        if not self.outstanding or (joined := self.pending_reads) is None:
+        if not self.outstanding or (joined := self.pending_reads) is None or joined.done:
             return False
         joined.commands += request.commands
         joined.count += request.count
@@ -603,6 +621,10 @@ class Connection(msgspec.Struct, eq=False):
         """Exempt the connection from `comity-outage wait`."""
         self.asks_for_errors = True
 
+    def use_short_deadline(self, is_on: bool) -> None:
+        """Set `has_short_deadline`."""
+        self.has_short_deadline = is_on
+
     def begin_trial(self) -> None:
         """Set `is_on_trial` for the next command. No earlier one may be unanswered."""
         self.trial_position = self.answered_commands
@@ -649,6 +671,14 @@ class Connection(msgspec.Struct, eq=False):
     def suppress_replies(self, count: int) -> None:
         """Discard exactly the next `count` replies."""
         self.suppressed_replies = count
+
+    def answer_early(self, errors: list[bytes], queue: list[list[bytes]]) -> None:
+        """Send `errors` in place of the next replies, and replace the queue with one of the same length."""
+        self.output += errors
+        self.suppressed_replies += len(errors)
+        self.queue.clear()
+        self.queue.extend(queue)
+        self.covered_reads, self.is_plain, self.runs_alone = 0, False, True
 
     def skips_reply(self) -> bool:
         """Use up one of the `suppressed_replies`, and return whether there was one."""

@@ -16,9 +16,16 @@ from comity.node.clients.plain import answer_at_once, answer_plain
 from comity.node.clients.plain_replies import deliver_plain
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.requeueing import Clients, Requeueing
-from comity.node.clients.wording import naming_database, naming_unsupported_option, reworded, reworded_within
+from comity.node.clients.wording import (
+    naming_database,
+    naming_unsupported_option,
+    reworded,
+    reworded_within,
+    without_quorum,
+)
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
+    GROUP_TIMEOUTS,
     INDETERMINATE,
     LOADING_REPLIES,
     NOT_EXECUTED_PREFIXES,
@@ -100,7 +107,7 @@ class Delivery:
             return
         # Only real clients get reworded errors. Peers compare the original bytes.
         if failed and connection.number in self.clients.connections:
-            reply = reworded(reply)
+            reply = reworded(without_quorum(reply) if self.context.is_only_member else reply)
         tracking = connection.subscriber.tracking
         if (
             tracking is not None
@@ -150,7 +157,9 @@ class Delivery:
         connection.finish(request.count)
         if connection.pace.commands:
             self.clients.pacing.release(connection)
-        if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in replies):
+        if failed and any(reply.startswith(GROUP_TIMEOUTS) for reply in replies):
+            connection.on_timed_out(self.clients.context.now_ns)
+        elif failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in replies):
             connection.on_waited()
         if failed and connection.number > 0 and replies and replies[-1] in LOADING_REPLIES:
             self._skip_queued_commands(connection, replies[-1])
@@ -167,6 +176,8 @@ class Delivery:
         if (
             failed or request.finish is not None or request.info.has_nested_replies
         ) and connection.number in self.clients.connections:
+            if self.context.is_only_member:
+                replies = list(map(without_quorum, replies))
             if request.info.has_nested_replies:
                 replies = list(map(reworded_within, replies, repeat(connection.executing_commands)))
             else:

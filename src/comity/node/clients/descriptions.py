@@ -13,6 +13,7 @@ from comity.node.clients.command_info import without_once
 from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.node.clients.own_traffic import HANDSHAKE_SUBCOMMANDS
 from comity.node.clients.wording import reworded
+from comity.observe.metrics import known_code
 from comity.security.names import SUBCOMMANDS, UNIMPLEMENTED
 from comity.store.command_table import INTERNAL, TABLE
 
@@ -50,9 +51,8 @@ def _word(argument: bytes) -> str:
 
 
 def error_code(reply: bytes) -> str:
-    """Return the code of an error reply, or ERR if its first word is not a plain code."""
-    word = reply[1:MAX_NAME_BYTES].partition(b" ")[0]
-    return word.decode() if word.isalpha() and word.isupper() else "ERR"
+    """Return the code of an error reply, or ERR if its first word is not one of comity's codes."""
+    return known_code(reply[1:MAX_NAME_BYTES].partition(b" ")[0].decode("latin-1"))
 
 
 def describe_error(reply: bytes) -> str:

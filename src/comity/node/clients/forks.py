@@ -39,10 +39,11 @@ def fork_pipeline(
     now_ns: int,
     commands: list[tuple[CommandInfo, list[bytes]]],
     lockable_groups: frozenset[int],
+    needs_only_order: bool,
 ) -> Connection:
     """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""
     fork = fork_of(connection, number, now_ns)
-    fork.is_tentative, fork.lockable_groups = True, lockable_groups
+    fork.is_tentative, fork.lockable_groups, fork.needs_only_order = True, lockable_groups, needs_only_order
     fork.login, fork.options = connection.login, connection.options
     fork.multi.reopen(commands, {})
     fork.enqueue([[b"EXEC"]], 0)

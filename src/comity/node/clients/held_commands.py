@@ -9,9 +9,12 @@ from comity.node.clients.multi import Multi
 
 
 def needs_outage_errors(connection: Connection) -> bool:
-    """Return whether the sender is a node, the probe, or comity's own client or tool."""
+    """Return whether the sender is a node, the probe, comity's own client or tool, or soon resends."""
     return not connection.is_held_for_client and (
-        connection.number < 0 or connection.is_uncounted or connection.asks_for_errors
+        connection.number < 0
+        or connection.is_uncounted
+        or connection.asks_for_errors
+        or connection.has_short_deadline
     )
 
 

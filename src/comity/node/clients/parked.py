@@ -22,6 +22,8 @@ MAX_GAP_NS = 10 * RETRY_NS
 """The longest time between two attempts of the same command. A client that is parked again after a longer
 time is assumed to have a new command, which gets a new deadline.
 """
+STARVING_NS = range(100 * MILLISECOND_NS, 1000 * MILLISECOND_NS)
+"""The waits that a steady succession of locks may explain, so that pipelines are asked to take none."""
 
 
 @dataclass(eq=False)
@@ -38,6 +40,8 @@ class ParkedClients:
     """By connection number: the connection, when it was first parked, when it was last parked, and how many
     of its commands had been answered by then.
     """
+    is_starving: bool = False
+    """Whether a command has had a wait in `STARVING_NS` since `on_relieved`."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.PARKED_CLIENTS, self.retry_all)
@@ -59,9 +63,16 @@ class ParkedClients:
             self.refuse(connection, args, PARK_TIMEOUT)
             self.waits.wake(connection)
             return
+        if now_ns - since_ns in STARVING_NS:
+            self.is_starving = True
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.waits.begin(connection, PARKED)
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
+
+    def on_relieved(self) -> None:
+        """Record that the coordinator has dealt with `is_starving`."""
+        self.is_starving = False
 
     def keep_deadline(self, request: ClientRequest, heir: Connection | None = None) -> None:
         """Pass what is left of a request's deadline on to the next attempt of its first command, which must

@@ -29,24 +29,35 @@ class Pause:
     since_ns: int = 0
     until_ns: int = 0
     """The end of the pause, or 0 if there is none."""
+    cluster_until_ns: int = 0
+    """The end of the part that covers all nodes."""
+    holds_peers: bool = False
+    """Whether it covers the commands that other nodes pass on. If those are paused too, such commands began
+    before the pause and must end.
+    """
     writes_only: bool = False
     paused_connections: dict[int, Connection] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.CLIENT_PAUSE, self.end)
 
-    def begin(self, wait_ns: int, writes_only: bool) -> None:
+    def begin(self, wait_ns: int, writes_only: bool, *, holds_peers: bool) -> None:
         """Pause commands for `wait_ns`. A pause in progress is never shortened or relaxed to writes only."""
         in_progress = self.context.now_ns < self.until_ns
         if not in_progress:
             self.since_ns = self.context.now_ns
         self.writes_only = writes_only and (self.writes_only or not in_progress)
+        self.holds_peers = holds_peers or (self.holds_peers and in_progress)
+        if not holds_peers:
+            self.cluster_until_ns = max(self.cluster_until_ns, self.context.now_ns + wait_ns)
         self.until_ns = max(self.until_ns, self.context.now_ns + wait_ns)
         self.timer.set(self.until_ns or NEVER)
         self.on_change()
 
     def hold_if_paused(self, connection: Connection) -> bool:
         """During a pause, return whether it covers a connection's next command, which then waits."""
+        if connection.number < 0 and not self.holds_peers:  # It is internal, and serves a started command.
+            return False
         if not self.covers(connection.queue[0], connection.multi.commands or ()):
             return False
         self.paused_connections[connection.number] = connection
@@ -85,7 +96,8 @@ class Pause:
 
     def end(self) -> None:
         """End the pause and resume the connections that it held."""
-        self.until_ns = 0
+        self.until_ns = self.cluster_until_ns = 0
+        self.holds_peers = False
         self.timer.set(NEVER)
         self.on_change()
         held, self.paused_connections = self.paused_connections, {}

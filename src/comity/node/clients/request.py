@@ -130,6 +130,11 @@ class ClientRequest(msgspec.Struct, eq=False):
         return self.connection.number
 
     @property
+    def client_id(self) -> int:
+        """The sender's CLIENT ID, which several internal connections can share."""
+        return self.connection.client_id
+
+    @property
     def credentials(self) -> bytes:
         """The user and the follower token that another node has to check, if any."""
         login = self.connection.login

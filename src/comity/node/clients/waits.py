@@ -39,6 +39,8 @@ RATE_LIMIT = 1 << 10
 """The client's user has sent too much. See `RateLimiter`."""
 SLOW_READER = 1 << 11
 """The client's own output buffer is full. See `ClientInput.on_writable`."""
+AFTER_FREEZE = 1 << 12
+"""The node has not run for a while, so the client may have given up on its input. See `ShortDeadlines`."""
 
 
 class Effect(Flag):
@@ -67,6 +69,7 @@ EFFECTS = {
     FULL_LINE: Effect.NO_READING,
     INPUT_ROOM: Effect.NO_READING,
     RATE_LIMIT: Effect.NO_READING,
+    AFTER_FREEZE: Effect.NO_DISPATCH,
     SLOW_READER: Effect.NO_DISPATCH | Effect.NO_READING | Effect.IDLE,
 }
 

@@ -114,6 +114,10 @@ _PLACEHOLDER = re.compile(rb"%[bdk]")
 _ABORTED = f"-EXECABORT {phrases.DISCARDED}".encode()
 """The prefix of an EXEC error that quotes another error."""
 _NOT_RANGE_PARTITIONED = b"-" + ranges.NOT_RANGE_PARTITIONED_ERROR.partition(b"%b")[0]
+_NO_QUORUM = errors.NO_QUORUM.partition(b":")[0]
+_STORAGE_TIMEOUT = resp.error(
+    f"CLUSTERDOWN timed out waiting for storage: {phrases.NOTHING_DONE}; try again, or see comity status"
+)
 _MISREAD_XADD = (b"-ERR wrong number of arguments", b"-ERR Invalid stream ID")
 _NO_IDMP = (
     f"-ERR XADD with IDMP or IDMPAUTO is not supported; use {phrases.CLIENT_ONCE} to make a retry safe\r\n"
@@ -158,6 +162,13 @@ def reworded(reply: bytes) -> bytes:
                 parts += [_keyspace_of(value) if placeholder == b"%k" else value, text]
             return b"".join([*parts, reply[found.end() :]])
     return reply
+
+
+def without_quorum(reply: bytes) -> bytes:
+    """Reword a timeout for a cluster of one node, which can wait only for its storage."""
+    return (
+        _STORAGE_TIMEOUT if reply.startswith(_NO_QUORUM) and not isinstance(reply, ScriptFailure) else reply
+    )
 
 
 def naming_database(keyspace: str, replies: list[bytes]) -> list[bytes]:

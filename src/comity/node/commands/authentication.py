@@ -25,7 +25,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import host_in
 from comity.replica import NEVER
-from comity.security import passwords, tokens
+from comity.security import passwords, revocations, tokens
 from comity.security.rights import Permissions
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -93,10 +93,8 @@ class Authenticator:
     """The Argon2 verifications in progress, each with the callbacks of the logins that wait for it."""
     _verified_passwords: dict[bytes, tuple[tuple[str, ...], bytes]] = field(default_factory=dict)
     """For each user, the Argon2 hashes and a digest of the password that last matched them."""
-    _token_logins: dict[int, tuple[str, int]] = field(default_factory=dict)
-    """The ID and expiry time of the token of each connection that logged in with one, by connection
-    number.
-    """
+    _token_logins: dict[int, Connection] = field(default_factory=dict)
+    """The connections that have logged in with a token, by number."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.LOGINS, self.on_timer)
@@ -117,7 +115,7 @@ class Authenticator:
                 None, rejection=LOCKED_OUT % (1 + (failures.until_ns - self.context.now_ns) // SECOND_NS)
             )
         if password.startswith(tokens.PREFIX):
-            return self._check_token(name, password)
+            return self.check_token(name, password)
         rights = self.access.users.get(name)
         user = rights.user if rights is not None and rights.user.enabled else None
         if passwords.matches(user, password):
@@ -152,12 +150,13 @@ class Authenticator:
         if len(self._verified_passwords) > MAX_CACHE_ENTRIES:
             del self._verified_passwords[next(iter(self._verified_passwords))]
 
-    def _check_token(self, name: bytes, password: bytes) -> AuthResult:
+    def check_token(self, name: bytes, password: bytes) -> AuthResult:
+        """Check an access token. With the name `default`, it may be that of any user."""
         catalogue = self.control.catalogue
         token = tokens.read(catalogue.token_key, password, self.context.wall_ms)
-        if token is None or token.number in catalogue.revoked or name not in (token.user, DEFAULT_USER_NAME):
+        if token is None or name not in (token.user, DEFAULT_USER_NAME):
             return AuthResult(None)
-        if token.issued_ms < tokens.user_deleted_at_ms(catalogue.revoked, token.user):
+        if revocations.is_token_revoked(catalogue.revoked, token):
             return AuthResult(None)
         rights = self.access.users.get(token.user)
         return AuthResult(rights if rights is not None and rights.user.enabled else None, token=token)
@@ -195,9 +194,26 @@ class Authenticator:
         """Log a client in. Return the result of `then` on success, an error, or None if the reply comes
         later.
         """
-        result = self.check_credentials(host_of(connection), name, password)
-        if not result.argon2_hashes:
+
+        def finish(result: AuthResult) -> bytes:
             return self._finish_login(connection, name, result, then)
+
+        return self.verify(connection, host_of(connection), name, password, finish)
+
+    def verify(
+        self,
+        connection: Connection,
+        host: str,
+        name: bytes,
+        password: bytes,
+        finish: Callable[[AuthResult], bytes],
+    ) -> bytes | None:
+        """Check the credentials of a client at `host`, and answer `connection` with `finish` of the result.
+        Return that reply, an error, or None if the reply comes later.
+        """
+        result = self.check_credentials(host, name, password)
+        if not result.argon2_hashes:
+            return finish(result)
         same = (name, result.argon2_hashes, self._digest(password))
         if (
             same not in self._pending_verifications
@@ -209,7 +225,7 @@ class Authenticator:
         def done(matched: bool) -> None:
             """Finish this login with the result of the Argon2 verification."""
             rights = self.permissions_if_unchanged(name, result.argon2_hashes) if matched else None
-            self.clients.deliver([request], [self._finish_login(connection, name, AuthResult(rights), then)])
+            self.clients.deliver([request], [finish(AuthResult(rights))])
 
         if same in self._pending_verifications:  # The logins of a connection pool share one verification.
             self._pending_verifications[same].append(done)
@@ -243,9 +259,9 @@ class Authenticator:
                 return self._refuse(connection, USERS_NOT_LOADED)
             return result.rejection or WRONG_PASSWORD
         self._forget_token_login(connection)
-        self.access.log_in(connection, rights)
+        self.access.log_in(connection, rights, result.token)
         if result.token is not None:
-            self._token_logins[connection.number] = (result.token.number, result.token.expires_ms)
+            self._token_logins[connection.number] = connection
             connection.call_on_close(self._forget_token_login)
             self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
@@ -262,11 +278,10 @@ class Authenticator:
         self._token_logins.pop(connection.number, None)
 
     def on_timer(self) -> None:
-        """Close the connections whose tokens have expired or been revoked."""
-        revoked, now_ms = self.control.catalogue.revoked, self.context.wall_ms
-        for number, (token, expires_ms) in list(self._token_logins.items()):
-            if token in revoked or now_ms > expires_ms + tokens.MAX_CLOCK_SKEW_MS:
-                del self._token_logins[number]
-                if connection := self.clients.connections.get(number):
-                    self.clients.close(connection)
+        """Close the connections whose tokens have expired."""
+        for connection in list(self._token_logins.values()):
+            token = connection.login.token
+            if token is not None and self.context.wall_ms > token.expires_ms + tokens.MAX_CLOCK_SKEW_MS:
+                self._forget_token_login(connection)
+                self.access.end_login(connection)
         self.timer.set(self.context.now_ns + 500 * MILLISECOND_NS if self._token_logins else NEVER)

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
 from comity.node.clients.connection import Connection
@@ -39,7 +38,7 @@ class CatalogueUpdates:
         what: str,
         holds: Callable[[Catalogue], bool],
         answer: bytes = resp.OK,
-        since: int = FIRST,
+        since: int = 0,
         begun: Callable[[Catalogue], bool] | None = None,
         refused: Callable[[Catalogue], str] = lambda _: "",
         url: str = "",

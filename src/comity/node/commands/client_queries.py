@@ -1,4 +1,4 @@
-"""Runs CLIENT LIST, KILL and UNBLOCK on other nodes, and collects their results within a deadline."""
+"""Runs CLIENT LIST, KILL, UNBLOCK and PAUSE on other nodes, and collects their results within a deadline."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
-from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.timers import TimerId
@@ -21,14 +20,15 @@ Result = tuple[int, bytes]
 """The number of matching clients on one node, and for CLIENT LIST their lines."""
 ReplyEncoder = Callable[[dict[int, Result], list[int]], bytes]
 """Builds the client's reply from the result of each peer, and the peers that did not answer."""
+Done = Callable[[dict[int, Result], list[int]], None]
+"""Receives the same."""
 
 
 @dataclass(eq=False)
 class PendingQuery:
     """A command that waits for the results of peers."""
 
-    request: ClientRequest
-    encode_reply: ReplyEncoder
+    done: Done
     asked: Collection[int]
     """The peers that the command was sent to."""
     awaited: set[int]
@@ -67,20 +67,37 @@ class ClientQueries:
 
         With `skips_late_peers`, the reply does not wait for peers that have missed an earlier deadline.
         """
+        awaited = set(peers) - self._late_peers if skips_late_peers else set(peers)
+        if not awaited:
+            self._send(args, peers)
+            return encode_reply({}, list(peers))
+        request = self.clients.reply_later(connection, args)
+
+        def done(results: dict[int, Result], missing: list[int]) -> None:
+            self.clients.deliver([request], [encode_reply(results, missing)])
+
+        self._await(self._send(args, peers), peers, awaited, done)
+        return None
+
+    def send(self, args: list[bytes], peers: Collection[int], done: Done) -> None:
+        """Send a command to `peers`, and call `done` once all have answered or the deadline has passed."""
+        if peers:
+            self._await(self._send(args, peers), peers, set(peers), done)
+        else:
+            done({}, [])
+
+    def _send(self, args: list[bytes], peers: Collection[int]) -> int:
         context = self.context
         number = context.next_request_id()
         query = messages.encode(messages.ClientQuery(context.incarnation, number, args))
         for peer in peers:
             context.send(peer, 0, messages.KIND_CLIENT_QUERY, query)
-        awaited = set(peers) - self._late_peers if skips_late_peers else set(peers)
-        if not awaited:
-            return encode_reply({}, list(peers))
-        request = self.clients.reply_later(connection, args)
-        self._pending[number] = PendingQuery(
-            request, encode_reply, peers, awaited, context.now_ns + TIMEOUT_NS
-        )
-        self._timer.advance(context.now_ns + TIMEOUT_NS)
-        return None
+        return number
+
+    def _await(self, number: int, peers: Collection[int], awaited: set[int], done: Done) -> None:
+        deadline_ns = self.context.now_ns + TIMEOUT_NS
+        self._pending[number] = PendingQuery(done, peers, awaited, deadline_ns)
+        self._timer.advance(deadline_ns)
 
     def on_query(self, peer: int, number: int, query: messages.ClientQuery) -> None:
         """Run a peer's command, and send it the result."""
@@ -118,7 +135,7 @@ class ClientQueries:
     def _reply(self, number: int) -> None:
         pending = self._pending.pop(number)
         missing = [peer for peer in pending.asked if peer not in pending.results]
-        self.clients.deliver([pending.request], [pending.encode_reply(pending.results, missing)])
+        pending.done(pending.results, missing)
 
     def _on_timer(self) -> None:
         for number, pending in list(self._pending.items()):

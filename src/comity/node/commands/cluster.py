@@ -84,18 +84,18 @@ class ClusterCommands(Commands):
 
     # -- slot ownership
 
-    def _ranges_by_owner(self) -> dict[int, list[tuple[int, int]]]:
+    def _ranges_by_owner(self, connection: Connection) -> dict[int, list[tuple[int, int]]]:
         """Return the inclusive slot ranges of each node that owns slots."""
         owned: dict[int, list[tuple[int, int]]] = {}
-        for first, last, nodes in self.slots.ranges:
+        for first, last, nodes in self.slots.ranges_for(connection):
             ranges = owned.setdefault(nodes[0], [])
             joins = bool(ranges) and ranges[-1][1] + 1 == first
             ranges.append((ranges.pop()[0] if joins else first, last))
         return owned
 
-    def _replicas_by_owner(self) -> dict[int, list[int]]:
+    def _replicas_by_owner(self, connection: Connection) -> dict[int, list[int]]:
         """Return, for each slot owner, the nodes that replicate its slots and own none themselves."""
-        found: dict[int, list[int]] = {node: [] for node in self._ranges_by_owner()}
+        found: dict[int, list[int]] = {node: [] for node in self._ranges_by_owner(connection)}
         for _, _, nodes in self.slots.ranges:
             for node in self.slots.listed(nodes)[1:]:
                 if node not in found[nodes[0]]:
@@ -104,7 +104,7 @@ class ClusterCommands(Commands):
 
     def _slots(self, connection: Connection, args: list[bytes]) -> bytes:
         rows = []
-        for first, last, nodes in self.slots.ranges:
+        for first, last, nodes in self.slots.ranges_for(connection):
             described = [self._encode_endpoint(connection, node) for node in self.slots.listed(nodes)]
             rows.append(resp.array([resp.integer(first), resp.integer(last), *described]))
         return resp.array(rows)
@@ -117,9 +117,9 @@ class ClusterCommands(Commands):
         )
 
     def _shards(self, connection: Connection, args: list[bytes]) -> bytes:
-        replicas, protocol = self._replicas_by_owner(), connection.protocol
+        replicas, protocol = self._replicas_by_owner(connection), connection.protocol
         shards = []
-        for owner, ranges in self._ranges_by_owner().items():
+        for owner, ranges in self._ranges_by_owner(connection).items():
             slots = [resp.integer(edge) for slot_range in ranges for edge in slot_range]
             nodes = [self._describe_node(node, node == owner, protocol) for node in (owner, *replicas[owner])]
             pairs = [(resp.bulk(b"slots"), resp.array(slots)), (resp.bulk(b"nodes"), resp.array(nodes))]
@@ -143,8 +143,10 @@ class ClusterCommands(Commands):
         return resp.mapping([(resp.bulk(name), value) for name, value in fields.items()], protocol)
 
     def _nodes(self, connection: Connection, args: list[bytes]) -> bytes:
-        slots, owned = self.slots, self._ranges_by_owner()
-        masters = {node: owner for owner, nodes in self._replicas_by_owner().items() for node in nodes}
+        slots, owned = self.slots, self._ranges_by_owner(connection)
+        masters = {
+            node: owner for owner, nodes in self._replicas_by_owner(connection).items() for node in nodes
+        }
         addresses = slots.peers.addresses()
         lines = []
         for node, (host, port) in slots.addresses.items():
@@ -174,7 +176,7 @@ class ClusterCommands(Commands):
             "cluster_slots_pfail": 0,
             "cluster_slots_fail": 0,
             "cluster_known_nodes": len(self.slots.addresses),
-            "cluster_size": len(self._ranges_by_owner()),
+            "cluster_size": len(self._ranges_by_owner(connection)),
             "cluster_current_epoch": self.context.catalogue_version,
             "cluster_my_epoch": self.context.catalogue_version,
             "cluster_stats_messages_sent": 0,
@@ -189,7 +191,9 @@ class ClusterCommands(Commands):
 
     def _myshardid(self, connection: Connection, args: list[bytes]) -> bytes:
         here = self.context.node
-        owner = next((owner for owner, nodes in self._replicas_by_owner().items() if here in nodes), here)
+        owner = next(
+            (owner for owner, nodes in self._replicas_by_owner(connection).items() if here in nodes), here
+        )
         return resp.bulk(hex_id(f"shard of {self.slots.redis_node_id(owner).decode()}"))
 
     # -- the keys of a slot

@@ -71,14 +71,14 @@ class ConnectionCommands(Commands):
                 "Return the name of this connection"),
             subcommand("CLIENT SETNAME connection-name", 3, CLIENT_FLAGS, _setname, "2.6.9",
                 "Name this connection"),
-            subcommand("CLIENT SETINFO attribute value", 4, CLIENT_FLAGS, _setinfo, "7.2.0",
+            subcommand("CLIENT SETINFO attribute value", 4, CLIENT_FLAGS, self._setinfo, "7.2.0",
                 "Set the LIB-NAME or LIB-VER of this connection"),
             subcommand("CLIENT REPLY ON|OFF|SKIP", 3, f"{CLIENT_FLAGS} no_multi", self._reply, "3.2.0",
                 "Turn replies to this connection on or off"),
             subcommand("CLIENT ONCE client-id sequence command [argument]...", -5, CLIENT_FLAGS, self._once,
                 "7.0.0", "Execute a command exactly once, even if it is retried within a day"),
             NodeCommand("COMITY.SCOPE [NODE|CLUSTER]", -1, f"{CLIENT_FLAGS} fast", _scope, "comity", "7.0.0",
-                "Get or set whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover "
+                "Get or set whether subscriber counts and CLIENT LIST, KILL, UNBLOCK and PAUSE cover "
                 "this node or all"),
         )  # fmt: skip
 
@@ -90,6 +90,11 @@ class ConnectionCommands(Commands):
                 if busy := self.context.script_rejections.get(group.number, (None,))[0]:
                     return busy
         return resp.bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
+
+    def _setinfo(self, connection: Connection, args: list[bytes]) -> bytes:
+        reply = _set_attribute(connection, args)
+        self.clients.short_deadlines.on_named(connection)
+        return reply
 
     def _echo(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.bulk(args[1])
@@ -109,7 +114,8 @@ class ConnectionCommands(Commands):
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
         connection.reset()
-        self.admission.access.on_connect(connection, connection.login.certificate_user)
+        login = connection.login
+        self.admission.access.on_connect(connection, login.certificate_user, login.certificate_issued_ms)
         return b"+RESET\r\n"
 
     def _hello(self, connection: Connection, args: list[bytes]) -> bytes | None:
@@ -139,7 +145,9 @@ class ConnectionCommands(Commands):
                     )
                 position += 2
             else:
-                return resp.error(f"ERR Syntax error in HELLO option '{printable(args[position])}'")
+                # Any other word may be a misplaced password.
+                shown = printable(args[position]) if option in (b"AUTH", b"SETNAME") else "(redacted)"
+                return resp.error(f"ERR Syntax error in HELLO option '{shown}'")
         if login is not None:
             return self.authenticator.log_in(
                 connection, *login, lambda: self._finish_hello(connection, args, protocol, name)
@@ -166,7 +174,7 @@ class ConnectionCommands(Commands):
             (resp.bulk(b"mode"), resp.bulk(mode)),
             # Every node accepts every command, so each is a master, except on its replica port.
             (resp.bulk(b"role"), resp.bulk(b"replica" if connection.role == REPLICA else b"master")),
-            (resp.bulk(b"modules"), module_list(self.context.format, protocol)),
+            (resp.bulk(b"modules"), module_list(protocol)),
             (resp.bulk(b"comity"), resp.bulk(self.version.encode())),
             (resp.bulk(b"comity-role"), resp.bulk(b"leader" if leads else b"follower")),
         ]
@@ -216,7 +224,7 @@ def _getname(connection: Connection, args: list[bytes]) -> bytes:
     return resp.bulk(connection.options.name) if connection.options.name else resp.null(connection.protocol)
 
 
-def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
+def _set_attribute(connection: Connection, args: list[bytes]) -> bytes:
     attribute = args[2].upper()
     if (attribute, args[3].lower()) == ASK_FOR_ERRORS[2:]:
         connection.ask_for_errors()

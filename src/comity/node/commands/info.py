@@ -25,7 +25,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.search.service import Search
-from comity.node.status.key_counts import keyspace_fields
+from comity.node.status.key_counts import KeyCounts
 from comity.node.storage.health import DiskHealth
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -63,6 +63,7 @@ class InfoCommand(Commands):
     process: ProcessInfo | None
     saves: SaveCommands
     search: Search
+    key_counts: KeyCounts
 
     def __post_init__(self) -> None:
         self.declare(
@@ -78,10 +79,10 @@ class InfoCommand(Commands):
             "stats": self._stats,
             "replication": self._replication,
             "cpu": self.process.cpu_fields if self.process is not None else dict,
-            "modules": lambda: module_fields(self.context.format),
+            "modules": module_fields,
             "commandstats": self.statistics.commandstats,
             "latencystats": self.statistics.latencystats,
-            "errorstats": self.statistics.errorstats,
+            "errorstats": dict,  # Its fields depend on the user.
             "cluster": lambda: {"cluster_enabled": 0},
             "keyspace": dict,  # Its fields depend on the user.
             "search": self.search.info_fields,
@@ -100,7 +101,9 @@ class InfoCommand(Commands):
         different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else self.roles.info_fields(connection)
         different = {**different, "memory": self.memory.limit_fields(connection.database)}
         if "keyspace" in wanted:
-            different["keyspace"] = keyspace_fields(self.router, connection.login.permissions)
+            different["keyspace"] = self.key_counts.info_fields(connection.login.permissions)
+        if "errorstats" in wanted:
+            different["errorstats"] = self.statistics.errorstats(connection)
         parts = [
             format_section(section, {**fields(), **different.get(section, {})})
             for section, fields in self.sections.items()

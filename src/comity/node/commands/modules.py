@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_JSON, WITH_SEARCH
 
-_MODULES = (("bf", 20800, WITH_BLOOM_FILTERS), ("ReJSON", 20800, WITH_JSON), ("search", 21000, WITH_SEARCH))
-"""Each module's name, the version whose syntax comity follows, and its first cluster format."""
-
-
-def _active(cluster_format: int) -> list[tuple[str, int]]:
-    return [(name, version) for name, version, first in _MODULES if cluster_format >= first]
+_MODULES = (("bf", 20800), ("ReJSON", 20800), ("search", 21000))
+"""Each module's name, and the version whose syntax comity follows."""
 
 
-def module_list(cluster_format: int, protocol: int) -> bytes:
+def module_list(protocol: int) -> bytes:
     """Return the modules as MODULE LIST and HELLO show them."""
     rows = [
         [
@@ -22,12 +17,12 @@ def module_list(cluster_format: int, protocol: int) -> bytes:
             (resp.bulk(b"path"), resp.bulk(b"")),
             (resp.bulk(b"args"), resp.array([])),
         ]
-        for name, version in _active(cluster_format)
+        for name, version in _MODULES
     ]
     return resp.array([resp.mapping(row, protocol) for row in rows])
 
 
-def module_fields(cluster_format: int) -> dict[str, object]:
+def module_fields() -> dict[str, object]:
     """Return the section of INFO, which repeats its one field."""
     rest = "api=1,filters=0,usedby=[],using=[],options=[]"
-    return {"module": [f"name={name},ver={version},{rest}" for name, version in _active(cluster_format)]}
+    return {"module": [f"name={name},ver={version},{rest}" for name, version in _MODULES]}

@@ -162,7 +162,7 @@ def status_text(status: dict[str, Any]) -> str:
             f"node {status['node']} of cluster {status['cluster']}, comity {status['version']}",
             f"health    {status['health']}",
             *([f"quorum    {lost}"] if (lost := status.get("quorum_lost")) else []),
-            *(f"keyspaces {fault}" for fault in describe_faults(decode_status(status).availability or {})),
+            *(f"keyspaces {fault}" for fault in describe_faults(decode_status(status).availability)),
             f"connected {', '.join(links[True]) or 'none'}",
             *([f"no link   {', '.join(links[False])}"] if links[False] else []),
             f"clients   {status['connections']}",

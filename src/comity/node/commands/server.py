@@ -44,7 +44,7 @@ class ServerCommands(Commands):
         )  # fmt: skip
 
     def _modules(self, connection: Connection, args: list[bytes]) -> bytes:
-        return module_list(self.context.format, connection.protocol)
+        return module_list(connection.protocol)
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:
         if (reply := self.roles.role_reply(connection)) is not None:

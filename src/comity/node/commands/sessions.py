@@ -25,9 +25,7 @@ MAX_TOKEN_BYTES = 64 << 10
 TOKEN_INDEX_BYTES = 8
 """The size of a log-replicated group's session token, which is a log index."""
 ROUTES_ENTRY = 0xFFFF_FFFF
-"""In an exported token, the key of the entry that says how the node routed keys. No group has this ID, so
-earlier releases ignore the entry.
-"""
+"""In an exported token, the key of the entry that says how the node routed keys. No group has this ID."""
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
 
@@ -125,7 +123,7 @@ class SessionCommands(Commands):
         try:
             data = base64.b64decode(args[1], altchars=b"-_", validate=True)
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
-        except (binascii.Error, msgspec.MsgspecError):
+        except binascii.Error, msgspec.MsgspecError:
             return resp.error(f"ERR invalid {phrases.SESSION_TOKEN}; get one with COMITY.SESSION")
         return self._resume(connection.session, tokens)
 

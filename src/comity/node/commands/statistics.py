@@ -8,6 +8,8 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.clients.traffic import TrafficMeter
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, subcommand
+from comity.observe.metrics import by_known_code
+from comity.security.visibility import reads_all_keys
 
 ALWAYS_ZERO_COUNTERS = (
     "sync_full", "sync_partial_ok", "sync_partial_err", "latest_fork_usec", "total_forks",
@@ -118,7 +120,9 @@ class Statistics(Commands):
             if histogram.count and self.clients.command_index.find(name.encode())
         }
 
-    def errorstats(self) -> dict[str, object]:
-        """Return the number of error replies by error code."""
+    def errorstats(self, connection: Connection) -> dict[str, object]:
+        """Return the number of error replies by error code. A script's own code may be a key or a value."""
         errors = self.context.metrics.errors
+        if not reads_all_keys(self.admission.access.current(connection.login.permissions)):
+            errors = by_known_code(errors)
         return {f"errorstat_{prefix}": f"count={count}" for prefix, count in sorted(errors.items())}

@@ -10,15 +10,15 @@ All modules, by subject:
 
     The catalogue          metadata_group, stored_catalogue, reconciler, confirmations, write_drain
     Failures and views     controller, heartbeats, broken_links, disk_stalls, reconfiguration, leader_moves
-    Admitting members      cluster_key, join_tokens, gateway_roles
+    Admitting members      formation, cluster_key, join_tokens, gateway_roles
     Lost and old disks     identities, incarnations, old_copies, acceptance
     Creating keyspaces     static_keyspaces, database_creation, namesakes
     Moving keys            migration/, rebalancer, split_merge, split_points
     SWAPDB                 swap_coordinator, session_copy
-    Settings of groups     logged_settings, feed_activation, memory_limits
+    Settings of groups     logged_settings, feed_activation, memory_limits, unsupported_settings
     Search indexes         index_activation, index_expiry, stemming
     Users                  acl_lease, outdated_users
-    Format versions        cluster_version, shared_format, format_1
+    Format versions        cluster_version, auto_finalize, shared_format, raising
     Discovery by clients   topology, cluster_slots, library_changes, sentinel_ports, sentinel_probes
     Time                   clock
 

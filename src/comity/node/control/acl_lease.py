@@ -5,6 +5,17 @@ for `LEASE_NS` from the start of its last successful linearizable read of the me
 that first learns of users also gets one lease from that moment. The reply to an ACL change waits until every
 node has confirmed it or all older leases have expired (see `Controller`). While the catalogue has no users,
 there is no lease.
+
+Asking the leader for every command would cost more than the command, and checking during apply would require
+replicas to agree on the user. Leader heartbeats cannot serve as the lease, because a deposed leader also
+sends them. A lease in a cluster without users would needlessly stop reads in a minority, so the first change
+of users waits for every node instead. Clock rates may differ by at most a sixth, and a process that was
+paused for long rejects its first commands.
+
+Without a lease, a node holds the messages of subscriptions and MONITOR, because closing their connections
+would lose messages at each slow election. EXEC authorizes all commands of a transaction, so one that commits
+also publishes its messages, even if the lease has ended meanwhile. Its other commands without keys still fail
+if the node has learned of a revocation by then, because a late SUBSCRIBE or ACL SETUSER would outlast it.
 """
 
 from __future__ import annotations
@@ -12,15 +23,15 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST
-from comity.keyspaces.catalogue import with_users
-from comity.node.auth.acl import AccessControl
+from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
+from comity.node.auth.user_changes import with_changed_users
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import SteadyProgress
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
 from comity.security.rule_formats import rule_needing_upgrade
+from comity.security.users import DEFAULT_USER, format_user
 from comity.units import MILLISECOND_NS
 
 LEASE_NS = 2500 * MILLISECOND_NS
@@ -61,6 +72,7 @@ class AclLease:
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
         catalogue = self.metadata.catalogue
+        self.access.set_revocations(catalogue.token_key, catalogue.revoked)
         self.access.set_users(catalogue.users)
         if not catalogue.users:
             self.deadline_ns = self.context.now_ns if self.metadata.initial_users else NEVER
@@ -93,16 +105,20 @@ class AclLease:
 
     def _propose_initial_users(self) -> None:
         """Propose the configured users as the cluster's initial users, if this node is the metadata
-        leader. Users that an older release cannot parse wait until the upgrade is finalized.
+        leader. Users that the previous release cannot parse wait until the upgrade is finalized.
         """
         self.deadline_ns = self.context.now_ns + REQUEST_TIMEOUT_NS
         if not (self.metadata.ready and self.metadata.is_leader):
             return
         initial_users = self.metadata.initial_users
         if not (rule := rule_needing_upgrade(initial_users.values(), self.context.format)):
-            self.metadata.propose(with_users(self.metadata.catalogue, initial_users), lambda _: None)
-        elif self.context.format > FIRST and not self._has_reported_withheld_users:
-            # A new cluster has the first format only until it has chosen one.
+            # Without users, anyone can issue tokens for the default user.
+            before = (
+                {DEFAULT_USER_NAME: format_user(DEFAULT_USER)} if DEFAULT_USER_NAME in initial_users else {}
+            )
+            changed = with_changed_users(self.metadata.catalogue, before, initial_users, self.context.wall_ms)
+            self.metadata.propose(changed, lambda _: None)
+        elif not self._has_reported_withheld_users:
             self._has_reported_withheld_users = True
             self.context.log_event("users file is not stored until the upgrade is finalized", reason=rule)
 

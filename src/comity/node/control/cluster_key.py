@@ -2,6 +2,11 @@
 
 Each node's I/O driver generates a random proposal. The first metadata leader that finds no key in the
 catalogue proposes its own. The key is committed through the log, so all nodes get the same one.
+
+A forged peer message can disrupt a cluster permanently, yet a first local cluster should start without a
+password or certificates. A key per pair of nodes would complicate moving a data directory, and one from the
+lowest node ID would fail when that node is down. A persistent node that has once proved the key must prove it
+from then on.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ class ClusterKey:
     """The key that this node proposes, "" for none."""
     delivered_key: str = ""
     """The key that was last passed to the I/O driver; empty before the first one."""
+    _delivered_format: object = None
     _retry_ns: int = 0
 
     @property
@@ -54,9 +60,12 @@ class ClusterKey:
             self.metadata.propose(proposal, lambda _: None)
 
     def poll_new_key(self) -> str:
-        """Return the cluster key if it has changed since the last call, and an empty string otherwise."""
+        """Return the cluster key if it has changed since the last call, and an empty string otherwise. A new
+        format counts as a change, because it decides how the key is stored.
+        """
         key = self.metadata.catalogue.cluster_key
-        if key == self.delivered_key:
+        format_ = self.context.format, self.metadata.catalogue.must_finalize
+        if key == self.delivered_key and format_ == self._delivered_format:
             return ""
-        self.delivered_key = key
+        self.delivered_key, self._delivered_format = key, format_
         return key

@@ -11,11 +11,14 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
 
-from comity.keyspaces.slots import SlotRange, slot_map
+from comity.formats.versions import WITH_SHORT_DEADLINES
+from comity.keyspaces.catalogue import DEFAULT
+from comity.keyspaces.slots import SlotRange, gathered_at, primary_shard_map, slot_map
 from comity.node.auth.acl_log import READY_REPLY, SLOT
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.control.metadata_group import MetadataGroup
+from comity.node.control.topology import NodeLocator
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
@@ -71,6 +74,8 @@ class SlotMap:
     """Whether this node has been among `_masters`, so that a client may still take it for one."""
     _masters_by_group: dict[int, list[int]] = field(default_factory=dict)
     """For each group ID, those of `_masters` that hold a replica of the group."""
+    _first_slots: frozenset[int] | None = None
+    """The first slot of each range if they are divided evenly, or None if they follow shards."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
     """The admission epoch and the catalogue version at the last `refresh`."""
     _catalogue_version: int = -1
@@ -98,6 +103,8 @@ class SlotMap:
             self.context.catalogue_version,
         )
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
+        is_even = primary_shard_map(self.metadata.catalogue) is None
+        self._first_slots = frozenset(each.first for each in self.ranges) if is_even else None
         self._masters = frozenset(slot_range.nodes[0] for slot_range in self.ranges)
         self._replicas = frozenset(node for each in self.ranges for node in each.nodes) - self._masters
         self._has_owned_slots |= self.context.node in self._masters
@@ -128,6 +135,24 @@ class SlotMap:
         """Return the nodes that serve a slot, with the owner first."""
         self.refresh()
         return self._owners[slot]
+
+    def _leader_for(self, connection: Connection) -> int:
+        """Return the node at which a client's slots are gathered, or 0 if it gets `ranges`.
+
+        A client that soon resends would repeat the writes that a follower has forwarded before it froze. So
+        without shards it is sent to the leader, or stays here while there is none.
+        """
+        is_wanted = connection.has_short_deadline and self.context.format >= WITH_SHORT_DEADLINES
+        if not is_wanted or self._first_slots is None:
+            return 0
+        locator = NodeLocator(self.context, self.metadata.router, self.peers, self.metadata)
+        leader = locator.leader_of(locator.shards(DEFAULT).groups[0])
+        return next((node for node in (leader, self.context.node) if node in self.live_nodes), 0)
+
+    def ranges_for(self, connection: Connection) -> list[SlotRange]:
+        """Return the slot map that a client gets. Call `refresh` first."""
+        leader = self._leader_for(connection)
+        return gathered_at(leader, self.ranges) if leader else self.ranges
 
     def listed(self, nodes: tuple[int, ...]) -> tuple[int, ...]:
         """Return the nodes of a slot that clients are told about: its owner, and the replicas that own no
@@ -177,14 +202,16 @@ class SlotMap:
             return CROSS_SLOT
         slot = slots.pop()
         nodes, here = self.owners(slot), self.context.node
+        if (leader := self._leader_for(connection)) and slot not in (self._first_slots or ()):
+            nodes = (leader,)
         if nodes[0] == here or (
             connection.options.reads_replicas and here in nodes and _is_read_only(connection, info)
         ):
             return None
-        return self._redirection(slot)
+        return self._redirection(slot, nodes[0])
 
-    def _redirection(self, slot: int) -> Denial:
-        address = self.addresses[self.owners(slot)[0]]
+    def _redirection(self, slot: int, owner: int) -> Denial:
+        address = self.addresses[owner]
         # As in Redis, an IPv6 host has no brackets here: clients split at the last colon.
         return Denial(SLOT, b"", f"MOVED {slot} {address.host}:{address.port}")
 
@@ -202,7 +229,7 @@ class SlotMap:
         if here in self.listed(self.owners(slot)):
             return None
         if self._has_owned_slots and here not in self._masters and here not in self._replicas:
-            return self._redirection(slot)
+            return self._redirection(slot, self.owners(slot)[0])
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 
 

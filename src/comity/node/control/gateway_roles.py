@@ -133,6 +133,18 @@ class GatewayRoles:
         if replies == [resp.OK]:
             self.peers.jobs.wal.progress.forget(node)
 
+    def data_rejection(self, operation: Operation) -> str:
+        """Return why a new gateway is added only if the operator lets it store database 0, or ""."""
+        metadata = self.metadata
+        if not isinstance(operation, AddMember) or operation.member.node in metadata.members.everyone():
+            return ""
+        if not gateways.hold_data(metadata.catalogue):
+            return ""
+        return (
+            f"gateway {operation.member.node} was not added, because it would store all of database 0; first "
+            "run `comity keyspace isolate`, or pass --with-database-0"
+        )
+
     def administer(self, operation: Operation, done: Callable[[Outcome], None], as_gateway: bool) -> None:
         """Record the roles that an operation of the metadata group implies, and then start it."""
         metadata, group = self.metadata, self.metadata.router.default

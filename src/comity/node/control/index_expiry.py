@@ -2,7 +2,8 @@
 
 Each node remembers when it last resolved an index for a client, or applied a write to one of its documents.
 So a use sends and logs nothing. When an index seems idle to the metadata leader, it asks the other members,
-and then removes the index from the catalogue, as FT.DROPINDEX does.
+and then deletes the documents and removes the index from the catalogue, as FT.DROPINDEX DD does. After a
+failure in between, the index is still there to find the remaining documents.
 
 What is unknown counts as a use: the time before a node started or began to lead, and the last contact with a
 member that does not answer. An index can therefore be dropped late, but not early. Only durations are
@@ -11,10 +12,11 @@ exchanged, so the nodes' clocks need not agree.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.keyspaces import indexes
+from comity.keyspaces import databases, indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.write_state import state_of
 from comity.node.control.metadata_group import MetadataGroup
@@ -25,12 +27,18 @@ from comity.node.runtime.messages.index import KIND_IDLE_QUERY, KIND_IDLE_REPORT
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.replica.logged import next_aligned_ns
+from comity.store.state.index_definition import Definition
 from comity.units import SECOND_NS
 
 CHECK_INTERVAL_NS = SECOND_NS
 """How often a node wakes up while a temporary index exists."""
 ANSWER_WAIT_NS = 2 * SECOND_NS
 """How long the leader waits for the members. Each that runs has sent it some message within this time."""
+MAX_DELETIONS = 64
+"""The indexes whose documents are deleted at the same time."""
+
+Deleter = Callable[[int, Definition, Callable[[bool], None]], None]
+"""Deletes the documents of a database's index, and tells a function whether it has succeeded."""
 
 
 @dataclass(eq=False)
@@ -40,6 +48,7 @@ class IndexExpiry:
     context: NodeContext
     metadata: MetadataGroup
     peers: Peers
+    _delete_documents: Deleter | None = None
     _limits_ns: dict[int, int] = field(default_factory=dict)
     """The idle time of each temporary index, by its number."""
     _used_ns: dict[int, int] = field(default_factory=dict)
@@ -49,9 +58,16 @@ class IndexExpiry:
     _query: IdleQuery | None = None
     _answered: set[int] = field(default_factory=set)
     _is_dropping: bool = False
+    _deleting: set[int] = field(default_factory=set)
+    _emptied: set[int] = field(default_factory=set)
+    """The indexes whose documents have been deleted, until the next change of the catalogue drops them."""
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.INDEX_EXPIRY, self._on_timer)
+
+    def delete_with(self, deleter: Deleter) -> None:
+        """Set the function that deletes documents. It belongs to a higher layer."""
+        self._delete_documents = deleter
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Begin to count the idle time of new temporary indexes, and forget the dropped ones."""
@@ -105,7 +121,7 @@ class IndexExpiry:
                 self._decide(self._query)
 
     def _is_idle(self, number: int, at_ns: int) -> bool:
-        if number not in self._limits_ns:
+        if number not in self._limits_ns or number in self._deleting:
             return False
         return max(self._used_ns[number], self._watching_since_ns) + self._limits_ns[number] <= at_ns
 
@@ -129,14 +145,41 @@ class IndexExpiry:
             heard_ns = max(self.peers.last_contact_ns.get(node, 0), self._watching_since_ns)
             for number in query.numbers:
                 self._record(number, min(heard_ns + ANSWER_WAIT_NS, self.context.now_ns))
-        self._is_dropping = True
-        edit = partial(self._without_idle, query)
-        metadata.change(edit, "the removal of idle indexes", lambda _: True, self._on_dropped)
+        catalogue, idle = metadata.catalogue, self._idle_at(query)
+        found = [(home, each) for home, each in indexes.all_indexes(catalogue) if each.number in idle]
+        if not all(each.deletes_documents for _, each in found):
+            self._drop(query)
+        for home, each in found:
+            if each.deletes_documents and len(self._deleting) < MAX_DELETIONS:
+                self._deleting.add(each.number)
+                done = partial(self._on_deleted, each.number)
+                assert self._delete_documents is not None
+                self._delete_documents(databases.database_of(catalogue, home), each, done)
 
-    def _without_idle(self, query: IdleQuery, catalogue: Catalogue) -> Catalogue:
-        """Remove the indexes that had been idle for long enough everywhere when the query was sent."""
-        idle = {number for number in query.numbers if self._is_idle(number, query.name[1])}
-        found = [each for _, each in indexes.all_indexes(catalogue) if each.number in idle]
+    def _idle_at(self, query: IdleQuery) -> set[int]:
+        """Return the indexes that had been idle for long enough everywhere when a query was sent."""
+        return {number for number in query.numbers if self._is_idle(number, query.name[1])}
+
+    def _on_deleted(self, number: int, is_empty: bool) -> None:
+        self._deleting.remove(number)
+        if is_empty:
+            self._emptied.add(number)
+            self._drop(None)
+
+    def _drop(self, query: IdleQuery | None) -> None:
+        """Drop the emptied indexes, and the idle ones of a query that keep their documents."""
+        if not self._is_dropping:
+            self._is_dropping, emptied, self._emptied = True, self._emptied, set()
+            edit = partial(self._without_idle, query, emptied)
+            self.metadata.change(edit, "the removal of idle indexes", lambda _: True, self._on_dropped)
+
+    def _without_idle(self, query: IdleQuery | None, emptied: set[int], catalogue: Catalogue) -> Catalogue:
+        idle = self._idle_at(query) if query else set()
+        found = [
+            each
+            for _, each in indexes.all_indexes(catalogue)
+            if each.number in (emptied if each.deletes_documents else idle)
+        ]
         for each in found:
             name = each.name[:128].decode(errors="backslashreplace")
             self.context.log_event("idle index", index=name, seconds=each.idle_seconds)
@@ -145,3 +188,5 @@ class IndexExpiry:
 
     def _on_dropped(self, _reply: bytes) -> None:
         self._is_dropping = False
+        if self._emptied:
+            self._drop(None)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from comity.formats import resp
 from comity.keyspaces.catalogue import FIRST_GROUP_ID, Catalogue
@@ -35,10 +35,7 @@ class Versioned(Protocol):
         """The version."""
 
 
-Settings = TypeVar("Settings", bound=Versioned)
-
-
-class LoggedSettings(abc.ABC, Generic[Settings]):
+class LoggedSettings[Settings: Versioned](abc.ABC):
     """The proposer of one kind of settings."""
 
     def __init__(

@@ -2,7 +2,7 @@
 
 No index that stems is created while a member lacks the stemmer, and no node that lacks it is admitted while
 such an index exists. The logs may still hold the entries of a dropped one, so they are compacted before such
-a node is admitted. See docs/decisions/043-stemming.md.
+a node is admitted. See store/search/text/README.md.
 """
 
 from __future__ import annotations

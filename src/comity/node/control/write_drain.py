@@ -142,7 +142,7 @@ class WriteDrain:
             for each, count in self._unfinished
             if each.outstanding and each.answered_commands < count and not (each.closed and is_late)
         ]
-        return not self._unfinished and self._has_answered(self._adopted_ns)
+        return not self._unfinished and self.metadata.router.has_answered(self._adopted_ns)
 
     def _poll_settled(self) -> bool:
         router = self.metadata.router
@@ -160,12 +160,6 @@ class WriteDrain:
         ]
         return (
             not (self._locked or self.context.script_rejections)
-            and self._has_answered(self._all_quiet_ns)
+            and router.has_answered(self._all_quiet_ns)
             and all(batch.closed_ns > self._all_quiet_ns for batch in batches)  # Even if it has timed out.
         )
-
-    def _has_answered(self, until_ns: int) -> bool:
-        """Return whether all groups have answered the requests that had arrived by this time."""
-        router = self.metadata.router
-        tables = router.replicas, router.proxies, router.retired_proxies
-        return all(group.oldest_ns() > until_ns for table in tables for group in table.values())

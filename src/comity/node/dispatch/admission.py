@@ -14,6 +14,7 @@ from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, Co
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.own_traffic import note_request_id
+from comity.node.clients.secret_arguments import first_word
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
@@ -49,12 +50,17 @@ class Admission:
     catalogue_due_ns: int = 0
     """Until this time, commands wait for a starting node's catalogue instead of failing with LOADING."""
 
-    def batchable_command(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
-        """Return a command's metadata if it is valid, permitted and can be batched with others, else None."""
+    def batchable_command(
+        self, connection: Connection, args: list[bytes], for_backend: bool = False
+    ) -> CommandInfo | None:
+        """Return a command's metadata if it is valid, permitted and can be batched with others, else None.
+
+        `for_backend` includes an XREAD that does not block, which would otherwise cost its own round trips.
+        """
         info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
         if (
             info is None
-            or info.may_block
+            or (info.may_block and not (for_backend and info.kind == READ and not info.blocks_with(args)))
             or info.runs_script
             or info.is_flush
             or (info.node_subcommands and info.is_node_subcommand(args))
@@ -133,7 +139,9 @@ class Admission:
             return
         if context.own_state.standing is Standing.EMPTY:
             error = EMPTY_DIRECTORY
-        elif not context.serving or context.bootstrapping:
+        elif context.formation_wait:
+            error = resp.error(f"LOADING {phrases.STARTING}: {context.formation_wait}")
+        elif not context.serving:
             error = LOADING
         elif context.own_state.is_out_as_copy:
             error = OLD_COPY
@@ -202,7 +210,7 @@ def client_once_error(command_index: CommandIndex, args: list[bytes]) -> bytes |
     inner = args[4:]
     info = command_index.find(inner[0])
     if info is None:
-        return unknown_command(inner)
+        return unknown_command([first_word(inner[0])])
     if info.kind == LOCAL or info.runs_script:
         return resp.error(f"ERR '{info.name}' cannot be used with {phrases.CLIENT_ONCE}")
     return None if info.min_args <= len(inner) <= info.max_args else wrong_arity(info.command)

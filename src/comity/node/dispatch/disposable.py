@@ -49,7 +49,7 @@ _REJECTED_BY_ADVICE = {
     f"use EVAL, or {RUN_A_CLUSTER}": "function|load,restore",
     "use the backend's own tools, such as pg_dump": "bgsave comity.backup comity.digest psync save sync",
     RUN_A_CLUSTER: """
-        comity.changes comity.charter comity.signed comity.token|invite
+        comity.changes comity.charter comity.clusterid comity.identify comity.signed comity.token|invite
         comity.writes|block,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate ft.alter
         ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead swapdb
     """,

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.request_memory import MEDIUM_BYTES, SMALL_BYTES, Use
@@ -23,18 +22,16 @@ POLL_NS = 2 * MILLISECOND_NS
 PATIENCE_NS = SECOND_NS
 """A line that has not advanced for this long may use the room of the medium replies."""
 
-Read = TypeVar("Read")
-
 
 @dataclass(eq=False)
-class _Line(Generic[Read]):
+class _Line[Read]:
     advanced_ns: int = 0
     waiting: deque[tuple[Read, int]] = field(default_factory=deque)
     called: dict[Read, int] = field(default_factory=dict)
     """The reads that run again, each with the size of its replies."""
 
 
-class LinkRoom(Generic[Read]):
+class LinkRoom[Read]:
     """The reads that wait for the link to each peer. `run_again` executes one."""
 
     def __init__(self, context: NodeContext, run_again: Callable[[Read], None]) -> None:

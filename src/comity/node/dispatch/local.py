@@ -12,6 +12,7 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import MAX_NAME_BYTES
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
+from comity.node.clients.secret_arguments import first_word
 from comity.node.dispatch import disposable
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.sliced import SlicedCommands, SlicedHandler
@@ -180,7 +181,7 @@ def subcommand_error(info: CommandInfo, args: list[bytes]) -> bytes | None:
         return None
     entry = entry_of(info, args)
     if entry is info.command:
-        return unknown_subcommand(entry, args[1])
+        return unknown_subcommand(entry, first_word(args[1]))
     return None if arity_fits(entry, len(args)) else wrong_arity(entry)
 
 

@@ -1,9 +1,12 @@
-"""Slows the senders of commands whose large replies cannot be produced again; see decision 45.
+"""Slows the senders of commands whose large replies cannot be produced again.
 
 These are transactions, scripts, writes that return values, and reads among writes. Before they start, room is
 reserved for the replies that they are expected to have, and a connection starts only a limited amount at a
 time. The forecast comes from the sizes of their keys, and from the connection's last such replies. Its first
 such command runs alone, to find that out.
+
+If a forecast was too low, the node keeps the replies even beyond its account (`runtime.request_memory`), and
+starts no further command of that kind until they are read.
 """
 
 from __future__ import annotations

@@ -17,9 +17,12 @@ from comity.formats import resp
 from comity.node.clients.client_state import Tracking
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.dispatch.expiring_reads import ExpiringReads
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.interruptions import Interruption
+from comity.replica import LINEARIZABLE
 from comity.security.visibility import may_see_key
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.state.change_feed import EXPIRED
@@ -52,6 +55,7 @@ class TrackingTable:
     """The log entry for which the connections' writes were last counted."""
 
     def __post_init__(self) -> None:
+        self._expiring = ExpiringReads(self.readers_by_key)
         self.context.settings.watch(self._enforce_limit)
 
     # -- turning tracking on and off
@@ -115,6 +119,8 @@ class TrackingTable:
             self._track(connection, tracking, keys_read(args), caching)
             caching = None
         tracking.has_stale_reply = False
+        for key in self._expiring.take_due(self.context.wall_ms):
+            self._evict(key)
 
     def _track(
         self, connection: Connection, tracking: Tracking, keys: Collection[bytes], caching: bool | None
@@ -122,12 +128,18 @@ class TrackingTable:
         """Track the keys that a client has read. `caching` is its CLIENT CACHING choice, if it made one."""
         if not keys:
             return
-        observed = self.router.serving_handle(connection.group_id).observes_changes
-        if not observed or tracking.has_stale_reply:
+        group = self.router.serving_handle(connection.group_id)
+        if not group.observes_changes or tracking.has_stale_reply:
             self._invalidate(tracking, list(keys))
         elif not tracking.prefixes and (tracking.mode != "optin" if caching is None else caching):
             for key in keys:
                 self._add_reader(key, tracking)
+            if (
+                isinstance(group, LogReplicaBase)
+                and (connection.session.level or group.level) != LINEARIZABLE
+            ):
+                for key in keys:
+                    self._expiring.add(group.machine.context, key)
             if len(self.readers_by_key) > self._max_keys:
                 self._enforce_limit()
 
@@ -142,10 +154,13 @@ class TrackingTable:
         if len(self.readers_by_key) > self._max_keys + MAX_EVICTED_KEYS:
             self._invalidate_all()
         while len(self.readers_by_key) > self._max_keys:
-            key, readers = self.readers_by_key.popitem(last=False)
-            self.read_count -= len(readers)
-            for tracking in readers.values():
-                self._invalidate(tracking, [key])
+            self._evict(next(iter(self.readers_by_key)))
+
+    def _evict(self, key: bytes) -> None:
+        readers = self.readers_by_key.pop(key, {})
+        self.read_count -= len(readers)
+        for tracking in readers.values():
+            self._invalidate(tracking, [key])
 
     # -- invalidation
 
@@ -234,6 +249,7 @@ class TrackingTable:
     def _invalidate_all(self) -> None:
         """Invalidate every client's whole cache."""
         self.readers_by_key.clear()
+        self._expiring = ExpiringReads(self.readers_by_key)
         self.read_count = 0
         for tracking in self._active_trackings():
             self._invalidate(tracking, None)
@@ -259,6 +275,8 @@ class TrackingTable:
                     parts = [resp.bulk(b"tracking-redir-broken"), resp.integer(tracking.redirect)]
                     self.clients.push(connection, resp.push(parts))
             return
+        if self.clients.held_pushes.is_holding:
+            keys = None  # An invalidation cannot wait, but the user may have lost the right to these names.
         names = resp.null(target.protocol) if keys is None else resp.array([resp.bulk(key) for key in keys])
         if target.protocol == 3:
             self.clients.push(target, resp.push([resp.bulk(b"invalidate"), names]))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from comity.node.feed.gathering import Result
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
-from comity.store.feed.records import NEWEST, read_command
+from comity.store.feed.records import NEWEST, decode_page, read_command
 
-_Waiters = list[Callable[[bytes], None]]
+_Waiters = list[Callable[[Result], None]]
 
 
 class Confirmations:
@@ -21,15 +22,16 @@ class Confirmations:
     def __init__(self) -> None:
         self._pending: dict[tuple[LogReplicaBase, int], _Waiters] = {}
 
-    def request(self, replica: LogReplicaBase, now_ns: int, done: Callable[[bytes], None]) -> None:
-        """Pass `done` the error of a linearizable read of the replica, or b"" if it succeeds."""
+    def request(self, replica: LogReplicaBase, now_ns: int, done: Callable[[Result], None]) -> None:
+        """Pass `done` the result of a linearizable read of the replica."""
         if (key := (replica, now_ns)) in self._pending:
             self._pending[key].append(done)
             return
 
         def on_replies(found: list[bytes]) -> None:
+            result = decode_page(found[0]) if found[0][:1] == b"$" else found[0]
             for waiter in self._pending.pop(key):
-                waiter(b"" if found[0][:1] == b"$" else found[0])
+                waiter(result)
 
         self._pending[key] = [done]
         submit_or_fail(replica, [read_command(NEWEST, b"", 1)], on_replies)

@@ -40,7 +40,7 @@ class Cursor(NamedTuple):
     """The `Feed.tokens` of the groups, combined. It stands for the events before their handovers."""
 
     def encode(self) -> bytes:
-        """Return the text that clients see. Before format 16 it has only the first two fields."""
+        """Return the text that clients see. Without digests and lineage it has only two fields."""
         data = _encode(self if self.digests or self.lineage else (self.epoch, self.positions))
         return MARK + urlsafe_b64encode(_checksum(data) + data).rstrip(b"=")
 
@@ -106,7 +106,7 @@ def parse_cursor(text: bytes) -> Cursor | None:
     try:
         data = b64decode(text[1:] + b"=" * (-len(text[1:]) % 4), b"-_", validate=True)
         cursor = _decode(data[CHECKSUM_BYTES:])
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None
     is_intact = data[:CHECKSUM_BYTES] == _checksum(data[CHECKSUM_BYTES:])
     is_valid = all(at == FIRST or 0 <= at < MAX_POSITION for at in cursor.positions.values())

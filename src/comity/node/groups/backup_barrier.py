@@ -4,8 +4,8 @@ While all leaders hold the barrier, the ends of their logs form a consistent cut
 continue. The barrier writes nothing to the log.
 
 The leaders tell each other that they have paused, so the pause does not depend on how far away the backup is.
-The cut is the instant at which the last of them paused. Nodes that cannot reach each other, or whose upgrade
-is not finalized, are paused and resumed by the backup itself.
+The cut is the instant at which the last of them paused. Nodes that cannot reach each other are paused and
+resumed by the backup itself.
 """
 
 from __future__ import annotations

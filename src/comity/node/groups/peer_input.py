@@ -13,6 +13,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.flow.control import FLOW_KINDS
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.messages.formation import KIND_FORMATION
 from comity.node.runtime.own_state import Standing
 from comity.replica import NodeId
 
@@ -20,8 +21,8 @@ PeerHandler = Callable[[NodeId, int, bytes | memoryview], None]
 """A function that is called with the sender, the group number and the encoded message."""
 
 
-def decoding_handler(
-    message_type: type[messages.Message], handler: Callable[[NodeId, int, messages.Message], None]
+def decoding_handler[Message: msgspec.Struct](
+    message_type: type[Message], handler: Callable[[NodeId, int, Message], None]
 ) -> PeerHandler:
     """Return a `PeerHandler` that decodes a message of this type and passes it to `handler`."""
     return lambda peer, number, body: handler(peer, number, messages.decode(message_type, body))
@@ -59,7 +60,11 @@ class PeerInput:
                         context.memory.note_size(len(whole[2]))
                         self.on_frame(peer, (whole,))
                     accepted = True
-                elif peers.config.charters_only and not peers.config.is_stopped_for_repair:
+                elif (
+                    peers.config.charters_only
+                    and not peers.config.is_stopped_for_repair
+                    and kind != KIND_FORMATION
+                ):
                     accepted = False
                 elif handler := self.handlers.get(kind):
                     handler(peer, number, body)

@@ -10,4 +10,10 @@ of the log's start. Recovery handles that case already.
 - `download.py` fetches a snapshot from another node.
 - `donor.py` supplies snapshots to other nodes.
 - `hooks.py` is what a repair needs from the I/O driver.
+
+Leaderless and Byzantine data is carried over if it is readable, and otherwise needs a rebuild: leaderless
+replicas keep their promises in the engine, and Byzantine replicas cannot trust one peer.
+
+The node restarts with `exec`, because one leftover iterator would keep RocksDB open. Swapping the state under
+a running replica would need hooks in every protocol and reader.
 """

@@ -494,8 +494,7 @@ RULES = (
         "If its process is down, read the end of its log and start it. If it runs, check the network. If its "
         "data is lost, run `comity deploy rebuild NODE`. If its "
         "machine is lost for good, [replace it](../operating/replacing-a-node.md) with "
-        "`comity deploy replace NODE HOST`. If it is a gateway from before 0.6.0, start it, and record its "
-        "role with `comity deploy configure --on NODE gateway=true`.",
+        "`comity deploy replace NODE HOST`.",
         "up{job='comity'} == 0",
         unreachable_nodes,
         topic="nodes",
@@ -626,7 +625,7 @@ RULES = (
         "The nodes use TLS, but the user `default` can read or write all keys, or change users, without a "
         "password.",
         "Give your clients [their own users](../operating/access-control.md) and create an admin with "
-        "`comity user add admin`. Then run `comity cli ACL SETUSER default off resetpass`. If open access is "
+        "`comity user add admin allkeys allchannels +@all --close-default`. If open access is "
         "intended, start the nodes with `--insecure`. With `--backend`, edit `users.acl` and restart.",
         "max(comity_open_access) > 0",
         open_access,
@@ -649,8 +648,7 @@ RULES = (
         "The nodes run different versions of comity.",
         "Finish the [upgrade](../operating/upgrades.md) with `comity deploy upgrade`, or one node at a time "
         "by hand. `comity upgrade status` says whether you can still roll back.",
-        # Nodes of earlier releases do not export their version.
-        "count(count by (version) (comity_build_info)) > 1 or count(comity_ready) > count(comity_build_info)",
+        "count(count by (version) (comity_build_info)) > 1",
         versions_differ,
         3600,
         topic="versions",
@@ -659,13 +657,14 @@ RULES = (
     ),
     Rule(
         "upgrade-unfinalized",
-        "All nodes have been upgraded, but the features that need the new cluster format are still off.",
-        "Once you no longer want to roll back, run `comity upgrade finalize` or "
-        "`comity deploy upgrade --finalize`.",
+        "All nodes have been upgraded, but the fixes and features that need the new cluster format are "
+        "still off.",
+        "`comity upgrade status` says what it waits for. If you need no rollback and nothing runs the "
+        "earlier release, run `comity upgrade finalize`.",
         "min(comity_newest_format) > max(comity_cluster_format) and "
         "count(comity_newest_format) == count(up{job='comity'})",
         upgrade_unfinalized,
-        DAY_S,
+        DAY_S + 3600,  # Most upgrades finalize themselves before.
         topic="versions",
         is_warning=True,
         is_reminder=True,

@@ -12,7 +12,6 @@ REMEDIES = {
     "certificate-ends": f"Run `comity certs renew`, and distribute the certificates as in {MANUAL}.",
     "versions-differ": f"Give all nodes the same image, as in {MANUAL}. `comity upgrade status` says whether "
     "you can still roll back.",
-    "upgrade-unfinalized": "Once you no longer want to roll back, run `comity upgrade finalize`.",
     "backup-locked-out": "Put a password that works into backup.password, distribute the secrets as in "
     f"{MANUAL}, and restart the backup's container.",
 }

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from comity.replica import NEVER
 
-T = TypeVar("T", bound=Hashable)
 
-
-class RankedSet(Generic[T]):
+class RankedSet[T: Hashable]:
     """Items in the order of their ranks, such as times, and then of their insertion.
 
     Unlike a heap, the sorted list releases a removed item at once. Shifting its entries takes microseconds.

@@ -1,7 +1,22 @@
-"""The one account for the memory that requests hold on a node; see decision 45.
+"""The one account for the memory that requests hold on a node.
 
 Each component keeps its own count, and the account asks for it. So a small request, which never consults the
 account, pays nothing for it.
+
+Separate limits for each stage of a request would add up to several times the budget, and an error or a
+disconnect would hit whichever client comes next. Instead, each use may have what the others leave, and at
+least 1/16 of the account, so none waits for another. When a use has no room, its large requests take turns,
+and one can always proceed. A read's reply without room is discarded, and the read runs again in its turn.
+Other replies cannot be produced again; see `dispatch.reply_forecast`.
+
+Rejected alternatives:
+
+- Reserving memory for every request. Each GET would pay, and a gateway does not know the sizes of keys.
+- Assuming that an unknown reply is large. Every new connection's first script would wait for slow readers.
+- One line for all uses. An idle cursor, or a client that does not read, would stop all large writes.
+- Waiting while holding a part. Requests that each have half of what they need would wait forever.
+- Dropping slow readers to make room. That turns a delay for one client into an error for another.
+- Stopping scripts and transactions by free memory. Their outcome must be the same on every replica.
 """
 
 from __future__ import annotations
@@ -25,7 +40,7 @@ class Use(Enum):
     READ_AHEAD = auto()
     """The unparsed requests of clients that do not read their replies yet."""
     LONG_TASKS = auto()
-    """Large reads, searches and long scripts in progress; see decision 44."""
+    """Large reads, searches and long scripts in progress; see `server.time_slices`."""
     AGGREGATIONS = auto()
     TRANSIT = auto()
     """Data that waits for other shards, for the link to a peer, or for a client of the admin port."""

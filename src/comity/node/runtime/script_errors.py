@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from comity.formats.reply_arrays import map_errors
-from comity.node.runtime.errors import BACKEND_DOWN_PREFIX, after_writes, attributed_to_script
+from comity.node.runtime.errors import after_writes
 
 NESTED_LOADING = b"\r\n-LOADING "
 """redis-py raises this element of an aggregate as if it were the whole reply."""
@@ -39,14 +39,8 @@ class ScriptFailure(bytes):
         return b"-".startswith(prefix)
 
 
-def own_reply(reply: bytes, has_written: bool, may_reach_old_node: bool) -> bytes:
-    """Return a script's reply in a form that neither a node nor a client takes for a rejection.
-
-    A node before format 16 goes by the text, and repeats a script for an error that begins like that of an
-    unavailable backend. So that error is reworded if it `may_reach_old_node`.
-    """
-    if may_reach_old_node and reply.startswith(BACKEND_DOWN_PREFIX):
-        return ScriptFailure(attributed_to_script(reply, has_written))
+def own_reply(reply: bytes, has_written: bool) -> bytes:
+    """Return a script's reply in a form that neither a node nor a client takes for a rejection."""
     if reply[:1] == b"-":
         return ScriptFailure(after_writes(reply, has_written))
     return map_errors(partial(_reword_if_loading, has_written), reply)

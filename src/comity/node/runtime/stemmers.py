@@ -1,4 +1,4 @@
-"""Which nodes have the stemmer that some search indexes need. See docs/decisions/043-stemming.md."""
+"""Which nodes have the stemmer that some search indexes need. See store/search/text/README.md."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ class TimeoutExtension:
         """Extend the timeouts of all nodes for a request with this many arguments and bytes, and return True.
         Return False if the request is small or the current extension covers it.
 
-        The node notifies its peers at the end of this turn, if the cluster format has that message.
+        The node notifies its peers at the end of this turn.
         """
         duration_ns = arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE
         if duration_ns < MIN_EXTENSION_NS:

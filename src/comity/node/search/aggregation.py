@@ -54,7 +54,7 @@ class Memory:
 class Aggregation:
     """One FT.AGGREGATE, with the reads of its cursor.
 
-    The runner starts `steps` anew when the shards change. So all progress is kept here, and none in them.
+    The runner starts `steps` anew when the shards change. So a cursor's progress is kept here.
     """
 
     def __init__(self, request: Request, draws: Iterator[int], memory: Memory) -> None:
@@ -78,6 +78,12 @@ class Aggregation:
                 self.close()
             while not self._is_first:
                 yield PAUSE
+
+    def steps_from_start(self, protocol: int, max_bytes: int, scope: Scope) -> Steps:
+        """Produce all rows, without any that an earlier attempt has read at another instant."""
+        self.close()
+        self._has_replied = self._has_ended = False
+        return self.steps(protocol, None, max_bytes, scope)
 
     def _fill(self, protocol: int, max_rows: int | None, max_bytes: int, scope: Scope) -> Steps:
         if self.pipeline is None or self.pipeline.plan.definition.number != scope.definition.number:
@@ -131,7 +137,7 @@ class Aggregation:
     def _is_first(self) -> bool:
         return next(iter(self._memory.starting), None) is self
 
-    def _make_room(self, held_bytes: int) -> Generator[Round, list[Answer], None]:
+    def _make_room(self, held_bytes: int) -> Generator[Round, list[Answer]]:
         """Count memory. If there is no room, yield to older aggregations or wait for younger ones to yield.
         Refuse only if cursors and other requests leave too little.
         """
@@ -148,7 +154,7 @@ class Aggregation:
         if held_bytes > allowed_bytes:
             self._granted_bytes = held_bytes
 
-    def _fetch(self, pipeline: Pipeline, scope: Scope) -> Generator[Round, list[Answer], None]:
+    def _fetch(self, pipeline: Pipeline, scope: Scope) -> Generator[Round, list[Answer]]:
         is_scored = self.request.adds_scores and needs_statistics(scope.definition, pipeline.plan.search)
         if is_scored and pipeline.statistics is None:
             pipeline.statistics = yield from statistics(scope, self.request.search_words)
@@ -158,7 +164,7 @@ class Aggregation:
         def command(shard: Shard, version: int) -> list[bytes]:
             number = scope.definition.number
             where = shard_search.Scope(number, shard.skipped_prefixes, version, shard.ignores_locks)
-            where.statistics = pipeline.statistics
+            where.statistics, where.reading = pipeline.statistics, shard.reading
             return rows_command(where, wanted_of[shard.number], self.request.search_words)
 
         batches = yield Round([scope.shards[at] for at in wanted], command, decode_batch)

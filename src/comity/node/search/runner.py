@@ -2,12 +2,12 @@
 
 Each shard is read like any key in it, at the client's consistency level and with its session token. The read
 names the catalogue version that routed it, and a shard that has given up keys since then rejects it. So the
-answers together have each key exactly once, even if this node has missed a migration. They are not one
-snapshot: the shards answer at different moments.
+answers together have each key exactly once, even if this node has missed a migration. `instant` makes
+them one snapshot.
 
 A shard does not answer while prepared cross-shard transactions write keys of the index. Under a steady stream
-of those it would never answer, so a read stops waiting after a few generations of them. The ones that it then
-misses were prepared after it began, but it may show later writes to other keys.
+of those it would never answer, so after a few generations of them a query has new ones held back. A cursor,
+FT.INFO and a weak read stop waiting instead, and miss only transactions that were prepared after they began.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from comity.formats.versions import WITH_SEARCH_SNAPSHOTS
 from comity.node.clients.connection import Connection
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.clients.request import ClientRequest
@@ -31,8 +32,10 @@ from comity.node.runtime.errors import HELD, INTERNAL_ERROR, MISROUTED, OVERLOAD
 from comity.node.runtime.request_memory import Use
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Checkpoint, LongTask
+from comity.node.search.instant import Instant
 from comity.node.search.scope import Rejected, Scope, Scopes, Shard
 from comity.node.search.steps import PAUSE, SLICE, Answer, Round, Steps
+from comity.node.txn.lua.write_holds import WriteHolds
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
@@ -40,6 +43,7 @@ from comity.store.execution import ReadAbandoned
 from comity.store.search.aggregation.batches import Batch
 from comity.store.search.pages import Counts, Page, State
 from comity.store.search.search_syntax import NO_TIMEOUT
+from comity.store.search.snapshots import release_command
 from comity.store.state.txn_table import TxnId
 from comity.units import MILLISECOND_NS
 
@@ -92,6 +96,7 @@ class Run:
     buffered_bytes: int = 0
     has_written: bool = False
     """Whether a shard may have executed a write."""
+    instant: Instant | None = None
 
 
 @dataclass(eq=False)
@@ -100,6 +105,7 @@ class Runner(Commands):
 
     scopes: Scopes
     lease: CatalogueLease
+    holds: WriteHolds
     _runs: dict[int, Run] = field(default_factory=dict)
     """By connection number."""
     _buffered_bytes: int = 0
@@ -126,14 +132,19 @@ class Runner(Commands):
         on_end: Callable[[Run, bytes], None] | None = None,
         timeout_ms: int = NO_TIMEOUT,
         index: bytes | None = None,
+        *,
+        at_one_instant: bool = False,
     ) -> None:
         """Execute the steps for `index`, or else for the one that the command names. Their reply or error
-        goes to `on_end`, or else to the client.
+        goes to `on_end`, or else to the client. Steps that run `at_one_instant` may be started several times.
         """
         request = self.clients.reply_later(connection, args)
         named = args if index is None else [args[0], index, *args[2:]]
         run = Run(request, start, on_end or self.deliver, connection.session.level, named)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
+        if at_one_instant and self.context.format >= WITH_SEARCH_SNAPSHOTS:
+            run.instant = Instant(self.context, self.holds, start)
+            run.start = run.instant.steps
         if timeout_ms != NO_TIMEOUT:
             run.cancel_ns = min(self.context.now_ns + timeout_ms * MILLISECOND_NS, NEVER)
             self._timer.advance(run.cancel_ns)
@@ -195,6 +206,11 @@ class Runner(Commands):
             if self._parsing_ns >= SLICE_NS:
                 self._schedule(run, self.context.now_ns)
                 return
+            if run.instant is not None:
+                groups = [self.router.serving_handle(shard.number) for shard in scope.shards]
+                run.instant.is_linearizable = all(
+                    (run.level or each.level) == LINEARIZABLE for each in groups
+                )
             run.scope, run.steps = scope, run.start(scope)
             self._discard_answers(run)
             run.round = self._first_round(run.steps)
@@ -293,7 +309,17 @@ class Runner(Commands):
         self._discard_answers(run)
         for session in run.sessions.values():
             session.close_internal()  # This cancels a long read.
+        if run.instant is not None:
+            self.holds.release(run.instant)
+            for number in sorted(run.instant.snapshot_groups):
+                self._release_snapshot(run, self.router.serving_handle(number), run.instant.name)
         run.on_end(run, reply)
+
+    def _release_snapshot(self, run: Run, group: GroupHandle, name: bytes) -> None:
+        """Tell a group that a snapshot is no longer needed. If that fails, the snapshot expires."""
+        if group.has_log and self.admission.rejection(group, write=False) is None:
+            session = self._new_session(run, run.level or group.level)
+            submit(group, [release_command(name)], lambda _: session.close_internal(), session)
 
     def _discard_answers(self, run: Run) -> None:
         self._buffered_bytes -= run.buffered_bytes
@@ -309,27 +335,32 @@ class Runner(Commands):
 
     def _ask(self, run: Run, asked: Round, shard: Shard) -> None:
         """Send a shard its command, unless it has to wait for the next attempt."""
-        client, group = run.request.connection, self.router.serving_handle(shard.number)
+        group = self.router.serving_handle(shard.number)
         level, generations = run.level or group.level, len(run.awaited.get(shard.number, ()))
-        if not asked.writes and (level == EVENTUAL or generations > MAX_LOCK_GENERATIONS):
+        must_wait = asked.writes or (run.instant is not None and run.instant.is_linearizable)
+        if not must_wait and (level == EVENTUAL or generations > MAX_LOCK_GENERATIONS):
             shard = shard._replace(ignores_locks=True)
         command = asked.command(shard, run.version)
         if run.version != self.context.catalogue_version or self._must_wait(group, asked, level):
             return
-        shared = Session(level, tokens=client.session.tokens, written=client.session.written)
-        session = new_session(
-            self.context,
-            trace=run.request.trace,
-            session=shared,
-            is_subrequest=True,
-            client_id=client.client_id,
-        )
+        session = self._new_session(run, level)
         run.sessions[shard.number] = session
         session.divert_output(partial(self._on_output, run, shard, session))
         run.has_written |= asked.writes
         # With a callback, a command that cannot run gets an error instead of going back to the dispatcher.
         if error := submit(group, [command], lambda found: found, session):
             raise Rejected(error)
+
+    def _new_session(self, run: Run, level: str) -> Connection:
+        client = run.request.connection
+        shared = Session(level, tokens=client.session.tokens, written=client.session.written)
+        return new_session(
+            self.context,
+            trace=run.request.trace,
+            session=shared,
+            is_subrequest=True,
+            client_id=client.client_id,
+        )
 
     def _must_wait(self, group: GroupHandle, asked: Round, level: str) -> bool:
         """Return whether a group is frozen. Raise `Rejected` if it rejects the command."""
@@ -354,17 +385,23 @@ class Runner(Commands):
             if answer.state is State.UNKNOWN:
                 self.scopes.activation.repeat(shard.number)
             elif isinstance(answer, Page | Counts | Batch) and answer.state is State.LOCKED:
-                self._await(run.awaited.setdefault(shard.number, []), answer.transactions)
-            elif answer.state is State.READY or not may_wait:
+                self._await(run, run.awaited.setdefault(shard.number, []), answer.transactions)
+            elif answer.state in (State.READY, State.LOST) or not may_wait:
                 self._buffer(run, len(reply))
                 run.answers[shard.number] = answer
         elif reply not in MISROUTED:
             raise Rejected(reply)
         self._continue(run)
 
-    def _await(self, generations: list[set[TxnId]], prepared: list[TxnId]) -> None:
+    def _await(self, run: Run, generations: list[set[TxnId]], prepared: list[TxnId]) -> None:
         if not generations or generations[-1].isdisjoint(prepared):
             generations.append(set(prepared))
+            instant, scope = run.instant, run.scope
+            if len(generations) > MAX_LOCK_GENERATIONS and instant and instant.is_linearizable and scope:
+                if not instant.needs_snapshots:
+                    run.scope = None  # The next attempt starts the steps anew.
+                instant.hold_writes(scope)
+                run.pause_ns = MIN_PAUSE_NS
         self.context.lock_contended = True
         self.context.timers.invalidate(TimerId.TRANSACTIONS)
 

@@ -18,6 +18,7 @@ from comity.node.runtime.errors import HELD
 from comity.store.compat import replies
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.options import shown
+from comity.store.search.pages import Reading
 from comity.store.state.index_definition import Definition
 
 UNKNOWN_TO_DROP = b"-Unknown Index name\r\n"
@@ -63,6 +64,8 @@ class Shard(NamedTuple):
     """Those of the keyspaces that have taken keys from it. A replica may still hold those keys."""
     ignores_locks: bool = False
     """Set by the runner for a read that need not wait for prepared transactions any longer."""
+    reading: Reading | None = None
+    """Set by `Instant` for the reads of one query."""
 
 
 class Scope(NamedTuple):
@@ -93,7 +96,8 @@ class Scopes:
         if (definition := indexes.resolve(catalogue, database, args[1])) is None:
             raise unknown_index(args)
         self.check_permission(connection, args, definition)
-        self.expiry.record_use(definition.number)
+        if not connection.is_internal:
+            self.expiry.record_use(definition.number)
         return definition
 
     def find(self, connection: Connection, args: list[bytes]) -> Scope:

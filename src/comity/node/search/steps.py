@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, cast
 
 from comity.formats import phrases, resp
 from comity.node.dispatch.local import printable
@@ -51,10 +51,8 @@ COUNTS_PER_SLICE, HITS_PER_SLICE = 8192, 1024
 LONG_QUERY_BYTES = 2 << 10
 """A longer query is not parsed on the event loop."""
 
-Parsed = TypeVar("Parsed")
 
-
-def parsed(
+def parsed[Parsed](
     query: bytes, parse: Callable[[Callable[[], object]], Parsed]
 ) -> Generator[Round, list[Answer], Parsed]:
     """Return the result of `parse`, which takes a function to call now and then."""
@@ -125,6 +123,7 @@ def _pages(
             shard.ignores_locks,
             statistics=totals,
             wants_statistics=wants_statistics,
+            reading=shard.reading,
         )
 
     pages = cast("list[Page]", (yield Round(scope.shards, command, decode_page)))
@@ -132,7 +131,7 @@ def _pages(
     return pages
 
 
-def check_ready(scope: Scope, answers: Sequence[Answer]) -> Generator[Round, list[Answer], None]:
+def check_ready(scope: Scope, answers: Sequence[Answer]) -> Generator[Round, list[Answer]]:
     """Raise `Rejected`, with the progress of the index, if a shard is still building it."""
     if any(each.state is not State.READY for each in answers):
         raise _still_indexing(scope, (yield from _counts(scope, awaits_indexing=False)))
@@ -168,17 +167,32 @@ def delete_documents(scope: Scope) -> Steps:
     counts = yield from _counts(scope, awaits_indexing=True)
     if any(each.state is not State.READY for each in counts):
         raise _still_indexing(scope, counts)
-    next_keys = dict.fromkeys(scope.shards, b"")
+    if others := (yield from _delete_from(scope, scope.shards, counts, is_oversized=False)):
+        yield from _delete_from(scope, others, counts, is_oversized=True)
+    return resp.OK
+
+
+def _delete_from(
+    scope: Scope, chosen: Sequence[Shard], counts: list[Counts], is_oversized: bool
+) -> Generator[Round, list[Answer], list[Shard]]:
+    """Make one pass over some shards, and return those that may have oversized documents."""
+    next_keys, others = dict.fromkeys(chosen, b""), dict[Shard, None]()
     while next_keys:
-        shards, command = list(next_keys), partial(_deletion, scope.definition.number, next_keys)
+        shards, command = (
+            list(next_keys),
+            partial(_deletion, scope.definition.number, next_keys, is_oversized),
+        )
         answers = yield Round(shards, command, deletion.decode_step, writes=True)
         steps = cast("list[deletion.Step]", answers)
         if any(step.state is not State.READY for step in steps):
             raise _still_indexing(scope, counts)
-        pairs = zip(shards, steps, strict=True)
+        pairs = list(zip(shards, steps, strict=True))
+        others |= {shard: None for shard, step in pairs if step.has_failed_keys}
         next_keys = {shard: step.next_key for shard, step in pairs if step.next_key is not None}
-    return resp.OK
+    return list(others)
 
 
-def _deletion(number: int, next_keys: dict[Shard, bytes], shard: Shard, version: int) -> list[bytes]:
-    return deletion.delete_command(number, next_keys[shard], shard.skipped_prefixes, version)
+def _deletion(
+    number: int, next_keys: dict[Shard, bytes], is_oversized: bool, shard: Shard, version: int
+) -> list[bytes]:
+    return deletion.delete_command(number, next_keys[shard], shard.skipped_prefixes, version, is_oversized)

@@ -1,9 +1,9 @@
 """Evaluates the alert rules, and sends deduplicated notifications.
 
 The metadata leader checks the status of all nodes every few seconds. When a condition persists, it records an
-alert in the catalogue, sends the notification, and then marks the alert as notified. A new leader therefore
-continues where the previous one stopped, and at worst repeats a notification. Each node raises the alert for
-a missing leader, and its `AvailabilityAlert`, by itself.
+alert in the catalogue, sends the notification, and marks the alert as notified once every destination has it.
+A new leader therefore continues where the previous one stopped, and at worst repeats a notification. Each
+node raises the alert for a missing leader, and its `AvailabilityAlert`, by itself.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from comity.node.runtime.alert_rules import (
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages.core import NodeSample
 from comity.node.runtime.timers import TimerId
+from comity.node.status.alert_outbox import AlertOutbox, Notification
 from comity.node.status.availability_alert import AvailabilityAlert
 from comity.node.status.cluster import ClusterStatus
 from comity.observe.cluster_view import split_alert_name
@@ -40,6 +41,8 @@ RESOLVE_AFTER_NS = 30 * SECOND_NS
 NO_LEADER_TIMEOUT_NS = 30 * SECOND_NS
 STALL_MEMORY_NS = 3 * EVALUATION_INTERVAL_NS
 """How long a disk stall counts after its end, so that even a new leader evaluates a brief one."""
+RETRY_FOR_NS = 3600 * SECOND_NS
+"""How long a notification is retried, unless its alert is known to be still firing."""
 MAX_ALERTS = 200
 """The maximum number of active alerts."""
 NO_LEADER_ALERT = "no-control-group"
@@ -70,8 +73,6 @@ class AlertManager:
     _last_evaluation_ns: int = 0
     _change_in_flight: bool = False
     """Whether a catalogue change for alerts is in flight."""
-    _notifications_in_flight: set[str] = field(default_factory=set)
-    """The alerts whose notification is being sent."""
     _notified_alerts: set[str] = field(default_factory=set)
     """The alerts whose notification was delivered, but that are not marked as notified in the
     catalogue yet.
@@ -85,6 +86,7 @@ class AlertManager:
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.ALERTS, self.on_timer)
+        self._outbox = AlertOutbox(self.context, self.send_alert)
 
     def start(self) -> None:
         """Schedule the first evaluation."""
@@ -99,6 +101,7 @@ class AlertManager:
         self.timer.set(now_ns + EVALUATION_INTERVAL_NS)
         for work in self.on_tick:
             work()
+        self._outbox.retry()
         self._check_leader(now_ns)
         self._check_own_disk()
         self.unavailable.evaluate(self._send, KEYSPACE_UNAVAILABLE.name in self.cluster_status.silences())
@@ -119,7 +122,7 @@ class AlertManager:
             self._update_catalogue(now_ns)
         self._last_evaluation_ns = now_ns
         for name, alert in self.cluster_status.recorded_alerts().items():
-            if not alert.notified and name not in self._notifications_in_flight | self._notified_alerts:
+            if not alert.notified and name not in self._notified_alerts:
                 self._notify(name, alert)
 
     def outdated_users(self) -> list[int]:
@@ -256,31 +259,35 @@ class AlertManager:
         self.timer.advance(self.context.now_ns + SECOND_NS // 10)
 
     def _notify(self, name: str, alert: Alert) -> None:
-        """Send the notification for an alert in the catalogue, and remember whether it was delivered."""
-        self._notifications_in_flight.add(name)
+        """Send the notification for an alert in the catalogue, and remember when it was delivered."""
+        message = self._message(name, alert.text, alert.since_ms, firing=True)
+        if self._outbox.has(name, message):
+            return
         self.context.log_event("alert", alert=name, text=alert.text)
 
-        def on_sent(notified: bool) -> None:
-            self._notifications_in_flight.discard(name)
+        def is_current() -> bool:
             now = self.metadata.catalogue.alerts.get(name)
-            if notified and now is not None and now.since_ms == alert.since_ms:
+            return self.metadata.is_leader and now is not None and now.since_ms == alert.since_ms
+
+        def on_delivered() -> None:
+            if is_current():
                 self._notified_alerts.add(name)
                 self._evaluate_soon()
 
-        self._send(name, alert.text, alert.since_ms, firing=True, on_done=on_sent)
+        self._outbox.add(name, Notification(message, is_current, on_delivered))
 
-    def _send(
-        self,
-        name: str,
-        text: str,
-        since_ms: int,
-        firing: bool,
-        on_done: Callable[[bool], None] = lambda _: None,
-    ) -> None:
-        addresses = self.context.settings.text("comity-alert-to")
-        if not addresses:
-            on_done(True)
-            return
+    def _send(self, name: str, text: str, since_ms: int, firing: bool) -> None:
+        """Send a notification that the catalogue does not track: a resolution, or this node's own alert."""
+        until_ns = self.context.now_ns + RETRY_FOR_NS
+
+        def is_current() -> bool:
+            if not firing and name in self.metadata.catalogue.alerts:
+                return False  # Another leader has raised it again.
+            return self.context.now_ns < until_ns or name in self.unavailable.alerts()
+
+        self._outbox.add(name, Notification(self._message(name, text, since_ms, firing), is_current))
+
+    def _message(self, name: str, text: str, since_ms: int, firing: bool) -> bytes:
         rule, subject = split_alert_name(name)
         message = {
             "alert": rule,
@@ -290,4 +297,4 @@ class AlertManager:
             "since_ms": since_ms,
             "node": self.context.node,
         }
-        self.send_alert(addresses, json.dumps(message).encode(), on_done)
+        return json.dumps(message).encode()

@@ -16,8 +16,8 @@ from comity.observe.availability import describe_faults
 from comity.replica import NEVER
 from comity.units import SECOND_NS
 
-Send = Callable[[str, str, int, bool, Callable[[bool], None]], None]
-"""Takes an alert's name, text and start, whether it fires, and a callback for the delivery's success."""
+Send = Callable[[str, str, int, bool], None]
+"""Takes an alert's name, text and start, and whether it fires."""
 
 
 @dataclass(eq=False)
@@ -28,8 +28,6 @@ class AvailabilityAlert:
     readiness: Readiness
     _faulty_since_ns: int = NEVER
     _alert: Alert | None = None
-    _is_notified: bool = False
-    """Whether the notification was delivered, or is being sent."""
 
     @property
     def _name(self) -> str:
@@ -40,22 +38,17 @@ class AvailabilityAlert:
         return {} if self._alert is None else {self._name: self._alert}
 
     def evaluate(self, send: Send, is_silenced: bool) -> None:
-        """Raise, update or resolve the alert. A failed notification is sent again."""
+        """Raise, update or resolve the alert."""
         context = self.context
         if is_silenced or not (text := "; ".join(describe_faults(self.readiness.availability()))):
             if self._alert is not None:
-                send(self._name, "resolved", context.wall_ms, False, lambda _: None)
-            self._faulty_since_ns, self._alert, self._is_notified = NEVER, None, False
+                send(self._name, "resolved", context.wall_ms, False)
+            self._faulty_since_ns, self._alert = NEVER, None
             return
         self._faulty_since_ns = min(self._faulty_since_ns, context.now_ns)
         if context.now_ns - self._faulty_since_ns < KEYSPACE_UNAVAILABLE.pending_s * SECOND_NS:
             return
         if self._alert is None:
             context.log_event("alert", alert=self._name, text=text)
+            send(self._name, text, context.wall_ms, True)
         self._alert = Alert(context.wall_ms if self._alert is None else self._alert.since_ms, text)
-        if not self._is_notified:
-            self._is_notified = True
-            send(self._name, text, self._alert.since_ms, True, self._on_sent)
-
-    def _on_sent(self, is_delivered: bool) -> None:
-        self._is_notified &= is_delivered

@@ -54,6 +54,7 @@ from comity.observe.cluster_view import (
     split_alert_name,
 )
 from comity.observe.messages import message_of
+from comity.observe.metrics import by_known_code
 from comity.observe.status import Addresses
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -152,7 +153,7 @@ class ClusterStatus:
             clients=self.clients.count_applications(),
             linked=tuple(sorted(self.peers.up)),
             resent=metrics.resent_batches,
-            errors=dict(metrics.errors),
+            errors=by_known_code(metrics.errors),
             failures=self.clients.failures.report(),
             handshake_errors=dict(self.clients.failures.handshake_errors),
             latency={
@@ -439,7 +440,9 @@ def _node_view(
         age_ms, sight = (now_ns - cached[0]) // MILLISECOND_NS, msgspec.to_builtins(cached[1])
         del sight["events"]
     labels = catalogue.machines.get(node, UNLABELLED).labels
-    return NodeView(node, at.redis, at.peer, at.admin, age_ms, sight, labels)
+    return NodeView(
+        node=node, redis=at.redis, peer=at.peer, admin=at.admin, age_ms=age_ms, sight=sight, labels=labels
+    )
 
 
 def _count_keys(group: Replica, limit: int) -> tuple[int | None, bool]:

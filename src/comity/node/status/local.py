@@ -10,6 +10,7 @@ from comity.keyspaces import databases, gateways, progress
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
+from comity.node.control.auto_finalize import AutoFinalize
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.outdated_users import nodes_with_outdated_users
 from comity.node.control.reconciler import CatalogueReconciler
@@ -54,6 +55,7 @@ class LocalStatus:
     repairs: Repairs
     readiness: Readiness
     exchange: Exchange | None
+    auto_finalize: AutoFinalize
 
     @property
     def is_insecure(self) -> bool:
@@ -93,8 +95,8 @@ class LocalStatus:
             return "the data directory is empty"
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"
-        if self.context.bootstrapping:
-            return "starting: waiting for the other initial members to connect"
+        if self.context.formation_wait:
+            return f"starting: {self.context.formation_wait}"
         if self.context.stopping:
             return "stopping"
         if self.context.own_state.is_out_as_copy:
@@ -137,6 +139,7 @@ class LocalStatus:
         catalogue = self.reconciler.metadata.catalogue
         declared = [name.decode() for name in self.reconciler.static_keyspaces.missing_keyspaces]
         gate: dict[str, Any] = self.access.gate.status(context.wall_ms)
+        gate["standby_shortfall"] = self.access.gate.state.shortfall or None
         return Status(
             node=config.node,
             cluster=config.cluster,
@@ -146,6 +149,7 @@ class LocalStatus:
             uptime_s=(context.now_ns - context.started_ns) // 1_000_000_000,
             format=context.format,
             newest_format=config.formats.newest,
+            upgrade=self.auto_finalize.status(),
             ready=healthy,
             health=text,
             availability=self.readiness.availability(),
@@ -161,6 +165,7 @@ class LocalStatus:
             open_access=self.is_open(),
             outdated_users=nodes_with_outdated_users(catalogue),
             encrypted=wal.cipher is not None,
+            master_key=config.master_key_place or None,
             needs_join_token=catalogue.acl_enforced,
             gateways=self.reconciler.metadata.gateways,
             gateways_hold_data=gateways.hold_data(catalogue),

@@ -24,7 +24,7 @@ from comity.observe.availability import describe_faults, describe_refusals, list
 from comity.observe.group_status import GroupStatus
 from comity.observe.messages import shown_subject
 from comity.observe.refusals import REFUSAL_REMEDIES
-from comity.observe.status import Status
+from comity.observe.status import Status, UpgradeStatus, upgrade_of
 from comity.units import DAY_S
 
 PROBLEM, WARNING, UNKNOWN = "problem", "warning", "unknown"
@@ -72,12 +72,14 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_non_members(survey),
         *_accepted_copies(survey),
         *_rule_findings(survey),
+        *_outdated_charters(survey),
         *_backend_faults(survey),
         *_keyspace_faults(survey),
         *_large_collections(survey),
         *_unfinished_work(survey),
         *_scrub_findings(survey),
         *_protection(survey),
+        *_backup_choices(survey),
         *clock_skew({node: each.clock_ms for node, each in survey.reports.items() if each.clock_ms}),
         *_unknowns(survey),
     ]
@@ -86,7 +88,6 @@ def find_problems(survey: Survey) -> list[Problem]:
     has_no_majority = not names.isdisjoint({"majority-lost", "quorum-lost"})
     overruled = {*_CONSEQUENCES, *(_SERVER_ABSENCES if has_no_majority else ())}
     if conflict := two_clusters.describe_two_clusters(survey):
-        # Earlier releases add advice to their rejection that can lose the data.
         found = [each for each in found if not find_key_conflicts(each.text)]
         found.append(_problem(PROBLEM, _TWO_CLUSTERS, "quorum", "cluster", conflict, two_clusters.REMEDY))
         names.add(_TWO_CLUSTERS)
@@ -142,7 +143,7 @@ def _non_members(survey: Survey) -> Iterator[Problem]:
 
 
 def _accepted_copies(survey: Survey) -> Iterator[Problem]:
-    if nodes := {node for status in survey.answers.values() for node in status.accepted_copies or ()}:
+    if nodes := {node for status in survey.answers.values() for node in status.accepted_copies}:
         text = (
             "came back with old data, which was accepted because no majority was left otherwise; "
             "acknowledged writes may be lost"
@@ -166,7 +167,7 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
     for alert in view.alerts:
         if alert.rule not in rules or rules[alert.rule].needs_leader:
             found[alert.rule, alert.subject] = alert.text
-    numbers = survey.newest_answer.databases or {}
+    numbers = survey.newest_answer.databases
     learners = {f"node {node}": node for node in survey.learners_without_role}
     for (name, subject), text in found.items():
         rule = rules.get(name)
@@ -174,11 +175,37 @@ def _rule_findings(survey: Survey) -> Iterator[Problem]:
         is_silenced = name in view.silences and topic not in _UNSILENCEABLE_TOPICS
         is_pending = rule is not None and rule.warns_first and f"{name} {subject}" not in active
         level = WARNING if is_warning or is_silenced or is_pending else PROBLEM
-        remedy = remedy_for(name, subject, view.remedies, bool(view.in_container))
+        remedy = remedy_for(name, subject, view.remedies, view.in_container)
+        notes = " (silenced)" if is_silenced else ""
+        if name == "upgrade-unfinalized" and (upgrade := upgrade_of(survey.answers.values())):
+            notes, remedy = f"; {upgrade.describe()}{notes}", _remedy_for_upgrade(upgrade)
+            level = PROBLEM if upgrade.is_overdue and not is_silenced else level
         if name in _SERVER_ABSENCES and subject in learners:
             remedy = container_advice.LEARNER if view.in_container else _remedy_for_learner(learners[subject])
         shown = shown_subject(with_database_number(subject, numbers))
-        yield _problem(level, name, topic, shown, f"{text} (silenced)" if is_silenced else text, remedy)
+        yield _problem(level, name, topic, shown, text + notes, remedy)
+
+
+def _remedy_for_upgrade(upgrade: UpgradeStatus) -> str:
+    if upgrade.is_held:
+        return "Fixes and features that need the new format are off until then."
+    if upgrade.is_manual:
+        return "Once no process of an earlier release is left, run `comity upgrade finalize`."
+    if upgrade.waits_for:
+        return "If that no longer exists and you need no rollback, run `comity upgrade finalize`."
+    return "To keep the rollback possible, run `comity upgrade hold`; to end it, `comity upgrade finalize`."
+
+
+def _outdated_charters(survey: Survey) -> Iterator[Problem]:
+    """Report the charters that a finalization has left behind."""
+    status = survey.newest_answer
+    in_use = status.format
+    groups = [pair for each in survey.answers.values() for pair in each.groups.items()]
+    for name, found in [(name, group.format) for name, group in groups if group.protocol == "byzantine"]:
+        if found is not None and found < in_use and not status.can_finalize:
+            text = f"its charter has format {found}, and lacks the fixes up to format {in_use}"
+            remedy = f"Only the operator's key can raise it: run `comity charter upgrade {name}.charter`."
+            yield _problem(WARNING, "charter-outdated", "versions", f"keyspace {name}", text, remedy)
 
 
 def _remedy_for_learner(node: int) -> str:
@@ -209,7 +236,7 @@ def with_database_number(subject: str, numbers: Mapping[str, int]) -> str:
 
 def _failing_backends(status: Status) -> Iterator[tuple[str, GroupStatus]]:
     """Yield the keyspace and the status of each group whose external backend fails for a node."""
-    for name, group in (status.groups | (status.elsewhere or {})).items():
+    for name, group in (status.groups | status.elsewhere).items():
         if group.trouble:
             yield keyspace_of_group(name), group
 
@@ -220,7 +247,7 @@ def _backend_faults(survey: Survey) -> Iterator[Problem]:
     for node, status in survey.answers.items():
         for keyspace, group in _failing_backends(status):
             reasons[keyspace, bool(group.readable)][node] = group.trouble or ""
-    numbers = survey.newest_answer.databases or {}
+    numbers = survey.newest_answer.databases
     for (keyspace, serves_reads), by_node in reasons.items():
         if serves_reads:
             fault = "serves reads, but writes fail"
@@ -239,7 +266,7 @@ def _large_collections(survey: Survey) -> Iterator[Problem]:
         "Remove elements or split it, because at the limit it cannot grow. If it holds a queue's finished "
         "jobs, keep fewer; see `comity manual operating/external-backends`."
     )
-    numbers = survey.newest_answer.databases or {}
+    numbers = survey.newest_answer.databases
     for status in survey.answers.values():
         for name, group in status.groups.items():
             subject = shown_subject(with_database_number(f"keyspace {keyspace_of_group(name)}", numbers))
@@ -250,7 +277,7 @@ def _large_collections(survey: Survey) -> Iterator[Problem]:
 def _refusals(survey: Survey) -> Iterator[Problem]:
     """Report once for all nodes each refusal that has a remedy of its own."""
     heard = {node: status.refusals for node, status in survey.measured.items()}
-    asked = {node: describe_refusals(status.availability or {}) for node, status in survey.answers.items()}
+    asked = {node: describe_refusals(status.availability) for node, status in survey.answers.items()}
     nodes_by_refusal: dict[tuple[str, str], list[int]] = defaultdict(list)
     for node, refusals in (heard | asked).items():
         for refusal in refusals.items():
@@ -266,7 +293,7 @@ def _keyspace_faults(survey: Survey) -> Iterator[Problem]:
     """Say what each node with an unavailable keyspace can and cannot serve."""
     rule = KEYSPACE_UNAVAILABLE
     for node, status in survey.answers.items():
-        keyspaces, subject = status.availability or {}, f"node {node}"
+        keyspaces, subject = status.availability, f"node {node}"
         keyspaces = {name: each for name, each in keyspaces.items() if each.cause not in REFUSAL_REMEDIES}
         if phrases := describe_faults(keyspaces):
             if served := [name for name, each in keyspaces.items() if each.reads and each.writes]:
@@ -288,12 +315,12 @@ def _unfinished_work(survey: Survey) -> Iterator[Problem]:
                 text = f"is catching up on {names.get(group.number, group.number)}: {progress}"
                 yield warning("catching-up", f"node {peer}", text)
     for answer in survey.answers.values():
-        for reason in answer.lacking or ():
+        for reason in answer.lacking:
             yield warning("protocol-missing", "cluster", reason)
         for name, setting in answer.known_catalogue.settings.items():
             if setting.error:
                 yield warning("keyspace-refused", f"configured keyspace {name!r}", setting.error)
-    cancelled = survey.newest_answer.known_catalogue.cancelled or {}
+    cancelled = survey.newest_answer.known_catalogue.cancelled
     for name, change in cancelled.items():
         remedy = f"Remove the cause and repeat it, or give it up with `{dismissal_command(name, change)}`."
         yield warning("change-cancelled", "cluster", cancellation_text(name, change), remedy)
@@ -327,12 +354,22 @@ def _protection(survey: Survey) -> Iterator[Problem]:
         text = "insecure: --insecure gives full access to anyone who can reach a port"
         remedy = "Create certificates and an admin user; see `comity manual operating/tls`."
         yield _problem(WARNING, "insecure", "security", name_nodes(insecure), text, remedy)
+    for shortfall in sorted({each.standby_shortfall or "" for each in survey.answers.values()} - {""}):
+        remedy = "Fix that, or restart the standby's `comity import` with the option that accepts it."
+        yield _problem(PROBLEM, "standby-shortfall", "standby", "cluster", shortfall, remedy)
     encrypted = [node for node, status in survey.answers.items() if status.encrypted]
     for node, status in survey.answers.items():
-        if encrypted and status.encrypted is False:
+        if encrypted and not status.encrypted:
             text = f"does not encrypt its data at rest, unlike {name_nodes(encrypted)}"
             remedy = "Replace it with a node that starts with --encryption-key."
             yield _problem(WARNING, "unencrypted", "encryption", f"node {node}", text, remedy)
+
+
+def _backup_choices(survey: Survey) -> Iterator[Problem]:
+    backups = [status.backup for status in survey.measured.values() if status.backup]
+    if text := max((each.open_choices for each in backups), default=""):
+        remedy = "Restart the backup with that option; see `comity manual operating/backup`."
+        yield _problem(PROBLEM, "backup-choice", "backup", "cluster", text, remedy)
 
 
 def clock_skew(ahead_ms: Mapping[int, tuple[float, float]]) -> Iterator[Problem]:

@@ -6,12 +6,12 @@ import re
 from typing import Any
 
 from comity.formats.escaping import TRUNCATION_MARK, unescape
+from comity.node.clients.descriptions import GAP
+from comity.observe.metrics import by_known_code, known_code
 from comity.security.rights import Permissions
 from comity.security.visibility import HIDDEN, visible_command, visible_diagnostics
 from comity.store.command_table import TABLE
 
-ANY_DATABASE = 1 << 31
-"""A database that only an ACL without database rules allows, for the hot keys of an earlier release."""
 _NOT_LITERAL = re.compile(rb"[\\*?\[]")
 
 
@@ -26,22 +26,31 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
     reads_slow_log = rights is not None and rights.denial(TABLE[b"SLOWLOG"], [b"SLOWLOG", b"GET"]) is None
     for node in status["nodes"]:
         sight = node.get("sight", {})
+        _hide_error_words(sight)
         for slow in sight.get("slow", ()):
             words = visible_command(rights if reads_slow_log else None, slow["words"].encode().split(b" "))
             slow["words"] = b" ".join(words).decode()
         for hot in sight.get("keys", ()):
-            # In a key without a database, a backslash may be an escape or part of the key.
-            text = hot["key"] if "database" in hot else hot["key"].partition("\\")[0]
-            if not may_list(rights, text, hot.get("database", ANY_DATABASE)):
+            if "database" not in hot or not may_list(rights, hot["key"], hot["database"]):
                 hot["key"] = HIDDEN
     for keyspace in status["keyspaces"]:
         for shard in keyspace["shards"]:
-            start, database = shard["start"], keyspace.get("database", ANY_DATABASE)
+            start, database = shard["start"], keyspace["database"]
             # A hash shard begins at a slot number.
             if start and isinstance(start, str) and not may_list(rights, start, database):
                 shard["start"] = HIDDEN
     redacted: dict[str, Any] = visible_diagnostics(rights, status)
     return redacted
+
+
+def _hide_error_words(sight: dict[str, Any]) -> None:
+    """A node of an earlier release sends the first word of any error."""
+    for name in sight.keys() & {"errors", "handshake_errors"}:
+        sight[name] = by_known_code(sight[name])
+    for failure in sight.get("failures", ()):
+        word, _, rest = failure["error"].partition(" ")
+        if rest == GAP:
+            failure["error"] = f"{known_code(word)} {GAP}"
 
 
 def may_list(rights: Permissions | None, text: str, database: int) -> bool:

@@ -1,7 +1,7 @@
 """Combines what some nodes say about their cluster into one view, which needs no majority.
 
 `comity status` and `comity doctor` ask every member. The dashboard has only the node that serves it, and what
-that node has heard from the others. Nodes of earlier releases leave fields out, so many are optional.
+that node has heard from the others.
 """
 
 from __future__ import annotations
@@ -100,14 +100,13 @@ class Survey:
             node
             for node in self.reports
             if not answers.get(node, Status()).ready
-            # The words are part of the peer protocol, and all that an earlier release reports.
             if names_lost_state(answers.get(node, Status()).health, node)
             or any(each.cause == LOST_DATA for each in self._absences_seen(node))
         }
 
     def _find_non_members(self) -> set[int]:
         ready = {node: each for node, each in self.answers.items() if each.ready}
-        listed = {node for each in ready.values() for node in each.member_addresses}
+        listed = {node for each in ready.values() for node in each.addresses}
         return self.answers.keys() - ready.keys() - listed if listed else self.outsiders - self.without_data
 
     def _is_in_touch(self, node: int) -> bool:
@@ -123,7 +122,7 @@ class Survey:
     def _refuses_an_outsider(self, node: int) -> bool:
         """Return whether a member must be running, because a node that has answered still hears from it."""
         views = [view for each, view in self._all_views.items() if each in self.outsiders]
-        return any(view.absences is not None and not view.absence_of(node) for view in views)
+        return any(not view.absence_of(node) for view in views)
 
     def _absence_of(self, node: int) -> Absence | None:
         """Return why a member that has not answered is absent, or None if another is in touch with it."""
@@ -166,7 +165,7 @@ class Survey:
             )
             phrases = []
             if sources := [source for source, target in broken if target == node]:
-                known = self.answers[min(sources)].member_addresses
+                known = self.answers[min(sources)].addresses
                 address = known[node].peer if node in known else "it"
                 phrases.append(f"{name_nodes(sources)} cannot connect to {address}")
             if targets := [target for source, target in broken if source == node]:
@@ -200,7 +199,7 @@ class Survey:
     @property
     def gateways(self) -> set[int]:
         """The members that are recorded as gateways."""
-        return set(self.newest_answer.gateways or ())
+        return set(self.newest_answer.gateways)
 
     @property
     def learners_without_role(self) -> set[int]:
@@ -217,8 +216,8 @@ class Survey:
         """The input for the rules that do not need the metadata leader."""
         view, answers = self.newest_view, self.answers.values()
         times_ms = sorted(each.at_ms for each in self.views.values())
-        formats = {int(node): newest for node, newest in (view.newest_formats or {}).items()}
-        in_use = max((each.format or 0 for each in answers), default=0)
+        formats = {int(node): newest for node, newest in view.newest_formats.items()}
+        in_use = max((each.format for each in answers), default=0)
         return AlertInput(
             members=sorted(self.reports.keys() - self.unchecked),
             statuses=self.statuses,
@@ -232,21 +231,16 @@ class Survey:
                 for shard in each.shards
             },
             commands_waiting=0,
-            ineffective_settings=view.ineffective_settings or {},
-            disk_stalls={n: text for each in answers for n, text in (each.disk_stalls or {}).items()},
+            ineffective_settings=view.ineffective_settings,
+            disk_stalls={n: text for each in answers for n, text in each.disk_stalls.items()},
             standby_lag_ms=min((each.standby_lag_ms or 0 for each in answers), default=0),
             is_open=any(each.open_access for each in answers),
-            outdated_users=self.newest_answer.outdated_users or (),
+            outdated_users=self.newest_answer.outdated_users,
             voters=self.voters,
             gateways=self.gateways,
             absences=dict(sorted(self.absences.items())),
             cluster_format=0 if self.unchecked else in_use,
-            newest_formats=formats
-            | {
-                node: each.newest_format
-                for node, each in self.answers.items()
-                if each.newest_format is not None
-            },
+            newest_formats=formats | {node: each.newest_format for node, each in self.answers.items()},
         )
 
 
@@ -259,5 +253,5 @@ def _brief_status(status: Status) -> NodeSample:
         ready=status.ready,
         health=status.health,
         integrity=status.integrity,
-        failing_tasks=status.failing_tasks or {},
+        failing_tasks=status.failing_tasks,
     )

@@ -15,8 +15,8 @@ from comity.node.status.survey import Survey, name_nodes
 from comity.observe.absence import LOST_DATA
 
 REMEDY = (
-    "Keep every data directory: one side may have the only copy of your data. If a majority has started on "
-    "empty data directories, it has formed a new cluster: stop it, then mount its volumes, or run `comity "
+    "Keep every data directory: one side may have the only copy of your data. If nodes have started on "
+    "empty data directories and formed a new cluster, stop them, then mount their volumes, or run `comity "
     "recover` on the node that has the data. If you have restored or recovered the cluster, stop its old "
     "nodes. If the nodes were only given different keys, start them with the same --cluster-key-file. First "
     f"read {RUNBOOK}."
@@ -30,7 +30,7 @@ def describe_two_clusters(survey: Survey) -> str:
 
 def _describe_keys(survey: Survey) -> str:
     texts = [status.health for status in survey.answers.values()]
-    texts += [each.text for view in survey.views.values() for each in (view.absences or {}).values()]
+    texts += [each.text for view in survey.views.values() for each in view.absences.values()]
     pairs = {frozenset(pair) for text in texts for pair in find_key_conflicts(text)}
     counts = Counter(node for pair in pairs for node in pair)
     if not counts:

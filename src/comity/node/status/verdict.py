@@ -67,7 +67,7 @@ def _attention(problems: Sequence[Problem], topic: str) -> str:
 
 def _unserved_keyspaces(survey: Survey) -> list[str]:
     """Return the keyspaces that are faulty at every node that has answered."""
-    known = [status.availability or {} for status in survey.answers.values()]
+    known = [status.availability for status in survey.answers.values()]
     names = sorted({name for each in known for name in each})
     return [name for name in names if all(each[name].is_faulty for each in known if name in each)]
 

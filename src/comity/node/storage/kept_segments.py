@@ -98,29 +98,31 @@ class KeptSegments:
     def offer(self, name: str) -> bool:
         """Take over a segment that the WAL no longer needs. Return False if the caller must delete it."""
         limits, sequence = self.limits, first_sequence(name)
-        size_bytes = self.store.keep(name, limits.now_ms) if limits.max_bytes else 0
+        is_wanted = limits.max_bytes and sequence >= self.deleted_before
+        size_bytes = self.store.keep(name, limits.now_ms) if is_wanted else 0
         if size_bytes:
             self.files.append(KeptFile(sequence, size_bytes, limits.now_ms))
             self.trim()
         else:
-            self._delete_through(sequence)
+            self.delete_through(sequence)
         return bool(size_bytes)
 
     def trim(self) -> None:
         """Delete the segments that are beyond the limits."""
         if excess := self.excess():
-            self._delete_through(excess[-1].sequence)
+            self.delete_through(excess[-1].sequence)
 
     def give_way(self) -> bool:
         """Delete the oldest segments because the disk is full. Return False if there were none."""
         freed_bytes = 0
         for file in (files := self.files.copy()):
-            self._delete_through(file.sequence)
+            self.delete_through(file.sequence)
             if (freed_bytes := freed_bytes + file.size_bytes) >= GIVE_WAY_BYTES:
                 break
         return bool(files)
 
-    def _delete_through(self, sequence: int) -> None:
+    def delete_through(self, sequence: int) -> None:
+        """Delete the segments that start up to the frame `sequence`, and keep none of them later."""
         self.deleted_before = max(self.deleted_before, sequence + 1)
         for file in self.files.copy():
             if file.sequence <= sequence:

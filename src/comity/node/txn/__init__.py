@@ -19,8 +19,11 @@ can are executed by the groups, during the commit. Groups also check the version
       the same, if it writes nothing          replica      read_only    -
     MSET, DEL, MULTI with a group per command -            -            coordinator
       the same if it only reads, or MGET      -            lock_free    -
+    FLUSHDB or FLUSHALL in several groups     -            -            coordinator
     anything else in several groups           fetched      read_sets    coordinator
       the same, if it writes nothing          fetched      lock_free    -
+
+A pipeline across groups runs as a MULTI, whose locks can be revoked (`commit/revocable.py`).
 
 A stage imports only later ones, which `make lint` checks. If an attempt fails, the stage passes the reason to
 `retries.py`, which alone decides whether to route again, execute again, or give up, and with which error.

@@ -53,6 +53,10 @@ class Transaction(msgspec.Struct, eq=False):
     """On fetched keys: whether it may share an attempt, and read local replicas, which may lag."""
     timestamp: int = 0
     """Its place in the cluster's queue of cross-shard transactions; see `commit.claims`."""
+    is_in_round: bool = False
+    """Whether it has had to wait, and shares that place with others; see `commit.wait_queue`."""
+    lockouts: int = 0
+    """The number of attempts that have met a lock although they had claimed their keys."""
     changed_groups: tuple[int, ...] = ()
     """For each attempt that another write has invalidated, the group in which that happened."""
     last_groups: Sequence[int] = ()
@@ -73,8 +77,6 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether this is one attempt of a blocking command, which makes its own retries."""
     is_repeatable: bool = False
     """Whether this is a plain read, whose client is never told of an unknown outcome."""
-    run_in_parts: Callable[[Transaction], None] | None = None
-    """Takes over a command that needs no transaction, if a limit of transactions stops it."""
     is_long: bool = False
     """Whether the transaction has to run in slices; see `long_scripts`."""
     is_given_up: bool = False

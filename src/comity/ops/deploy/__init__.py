@@ -16,7 +16,9 @@
 | `survey` | the members of a running cluster, with their hosts checked |
 | `services`, `node_settings`, `admin_profile` | steps that several tasks share |
 | `roles`, `gateways` | tell gateways from servers, and keep them from holding up a task |
+| `fronts` | run an etcd front beside each server |
 | `rolling`, `startup` | restart one node at a time, and check that it can start |
+| `offline_upgrade` | upgrade a cluster below the floor: stop all nodes, and copy their directories |
 | `power` | stop the whole cluster with a complete backup, and start it |
 | `shared_hosts` | the shards of a new cluster with several nodes on each host |
 | `agent`, `remote.agent_program` | read the backup and move a node's data on a host |

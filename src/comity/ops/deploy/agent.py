@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 from contextlib import AbstractContextManager
 from importlib.resources import files
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
 from comity.ops.deploy.host import Host
 
-T = TypeVar("T")
-
 _SCRIPT = """exec python3 -I -S -c 'import json, os; exec(json.loads(os.environ.pop("DEPLOY_PROGRAM")))'"""
 
 
-def call(host: Host, result: type[T], function: str, *arguments: object, **secrets: str) -> T:
+def call[T](host: Host, result: type[T], function: str, *arguments: object, **secrets: str) -> T:
     """Return a function's result. `secrets` become environment variables. Raises `HostError`."""
     program = _program(f"print(json.dumps({_expression(function, arguments)}))")
     output = host.run(_SCRIPT, secrets=program | secrets)

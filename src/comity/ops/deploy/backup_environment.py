@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from comity.ops.deploy.plan import Report, refuse
+from comity.parsing import MAX_SETTINGS_BYTES, UnreadableText, read_text
 
 _ENTRY = re.compile(
     r"""[#;][^\r\n]*
@@ -20,43 +21,56 @@ _ENTRY = re.compile(
     re.VERBOSE | re.DOTALL | re.ASCII,
 )
 _NAME = re.compile(r"(?P<export>export[ \t]+)?(?P<name>[A-Za-z_]\w*)[ \t]*", re.ASCII)
-_NOT_TEXT = re.compile("[\0\ud800-\udfff]")
+_IGNORED = "is ignored by systemd; write NAME=VALUE, without a shell's syntax"
+_COMMENT_IN_VALUE = (
+    "has a comment that becomes part of the value; put it on a line of its own, or quote a value that "
+    "contains #"
+)
 
 
-def read(file: Path, report: Report) -> str:
+def read(file: Path) -> str:
     """Return the file of --backup-env as systemd needs it. Raises `CommandError` or `OSError`."""
-    text = file.read_bytes().decode("utf-8-sig", "surrogateescape")
+    try:
+        text = read_text(file, MAX_SETTINGS_BYTES)
+    except UnreadableText as error:
+        refuse(str(error), 2)
     entries = [each for each in _ENTRY.finditer(text) if each["value"] is not None]
     assigned = {each["name"].rstrip() for each in entries}
     for entry in reversed(entries):
-        if _NOT_TEXT.search(entry[0]):
-            refuse(f"{_place(entry, file)} is not UTF-8 text; convert the file", 2)
         if re.search(r"\n[\w \t]+=", entry["unclosed"] or ""):
             refuse(f"{_place(entry, file)} lacks a closing quote", 2)
         found = _NAME.fullmatch(entry["name"])
         if found and found["export"] and found["name"] not in assigned and not _needs_shell(entry["value"]):
             text = text[: entry.start()] + text[entry.start() + found.end("export") :]
-    return without_ignored(_NOT_TEXT.sub("?", text), str(file), report)
+    for entry in _ENTRY.finditer(text):
+        if problem := _problem(entry):
+            refuse(f"{_place(entry, file)} {problem}", 2)
+    return text
 
 
 def without_ignored(text: str, source: str, report: Report = lambda _: None) -> str:
-    """Turn what systemd would ignore into comments, with a warning for each. The variables stay the same."""
+    """Turn what systemd ignores in a host's file into comments, with a warning for each. The variables stay
+    the same.
+    """
 
     def checked(entry: re.Match[str]) -> str:
-        if entry["name"] is None:
+        if problem := _problem(entry):
+            report(f"warning: {_place(entry, source)} {problem}")
+        if problem != _IGNORED:
             return entry[0]
-        if entry["value"] is not None and (found := _NAME.fullmatch(entry["name"])) and not found["export"]:
-            if re.search(r"[ \t]#", entry["unquoted"] or ""):
-                report(
-                    f"warning: {_place(entry, source)} has a comment that becomes part of the value; put it "
-                    "on a line of its own, or quote a value that contains #"
-                )
-            return entry[0]
-        report(f"warning: {_place(entry, source)} is ignored; write NAME=VALUE, without a shell's syntax")
         # Before systemd 254, a backslash continues a comment.
         return "\n".join(f"# {line}".rstrip("\\") for line in entry[0].splitlines())
 
-    return _ENTRY.sub(checked, text)
+    return _ENTRY.sub(checked, re.sub(r"\r(?!\n)", "\n", text))
+
+
+def _problem(entry: re.Match[str]) -> str:
+    """Return why an entry does not mean to systemd what it seems to, or ""."""
+    if entry["name"] is None:
+        return ""
+    if entry["value"] is None or not (found := _NAME.fullmatch(entry["name"])) or found["export"]:
+        return _IGNORED
+    return _COMMENT_IN_VALUE if re.search(r"[ \t]#", entry["unquoted"] or "") else ""
 
 
 def _needs_shell(value: str) -> bool:

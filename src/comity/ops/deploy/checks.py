@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
-from comity.ops.deploy import node_settings
+from comity.ops.deploy import node_folders, node_settings, own_settings
 from comity.ops.deploy.deployment import Deployment, Node, by_host
 from comity.ops.deploy.host import Host, HostFacts, ServiceFacts
-from comity.ops.deploy.plan import refuse
+from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.remote import probe
 from comity.ops.hosts.layout import Service
 from comity.ops.hosts.nodes import all_hosts
@@ -109,6 +109,19 @@ def revoked_in(deployment: Deployment, text: str) -> frozenset[str]:
     with suppress(ValueError):  # As for the installer, a missing or damaged list revokes nothing.
         return revoked_serials_in(text.encode(), deployment.pki.authority.certificate)
     return frozenset()
+
+
+def check_key_source(plan: Plan, deployment: Deployment, node: Node) -> None:
+    """Require consent if a new host would keep its master key in its secrets, unlike the node before it."""
+    if deployment.facts(node).node.settings:
+        return
+    source = str(own_settings.reveal(deployment.pki, deployment.settings_for(node)).get("encryption_key", ""))
+    is_elsewhere = source and not source.startswith(f"file:{node.service.secrets}/")
+    if is_elsewhere and not node_folders.has_key_source(node.host, source):
+        plan.losses.append(
+            f"{node} lacks the source of its encryption_key, so its master key will lie on its own disk, in "
+            "clear text unless it has a TPM; to avoid that, first give the host that program or file"
+        )
 
 
 def check_space(node: Node, facts: HostFacts, incoming_bytes: int = 0) -> None:

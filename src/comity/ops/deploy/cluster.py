@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import redis
@@ -67,11 +68,13 @@ class Cluster:
             return []
 
     def _query_members(self) -> list[NodeStatus]:
-        seen = query_members(self.url)
+        """Accept any release, so that an upgrade can recognize it. `state` accepts no old one."""
+        query = partial(query_members, any_release=True)
+        seen = query(self.url)
         if (leader := leader_among(seen, DEFAULT)) is None:
             return seen
         self._leader = leader.redis
-        return seen if {each.node for each in seen} == leader.addresses.keys() else query_members(self.url)
+        return seen if {each.node for each in seen} == leader.addresses.keys() else query(self.url)
 
     def current_state(self) -> ClusterState | str:
         """Return the leader's view of the cluster, or why there is none at this moment."""
@@ -225,7 +228,7 @@ def _expected(seen: list[NodeStatus], down: Collection[int]) -> list[NodeStatus]
 def _round_trip_error(node: NodeStatus) -> str:
     """Write, read and delete a key of its own. Only read where writes are held back on purpose."""
     key, value = f"comity-deploy-check-{secrets.token_hex(8)}", secrets.token_hex(8)
-    availability = ((node.status or Status()).availability or {}).get(DEFAULT)
+    availability = (node.status or Status()).availability.get(DEFAULT)
     try:
         with connect(node.redis) as client:
             if availability is not None and availability.is_operational and not availability.writes:

@@ -51,6 +51,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """The present one is last."""
     certificates: tuple[IssuedCertificate, ...] = ()
     """These tell an outdated directory which node IDs are used, and what is revoked."""
+    etcd_port: int | msgspec.UnsetType = msgspec.UNSET
+    """The port of the etcd front on each server's host. It is left out if unset, and so of the digests."""
     revisions: tuple[str, ...] = ()
     """The digests of this version and of all that it includes."""
 
@@ -63,6 +65,11 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     def servers(self) -> tuple[Member, ...]:
         """The members that vote, or that a task is adding to vote."""
         return tuple(each for each in self.members if not each.is_gateway)
+
+    @property
+    def front_port(self) -> int:
+        """The port of the etcd fronts, or 0 if the cluster has none."""
+        return 0 if self.etcd_port is msgspec.UNSET else self.etcd_port
 
     def includes(self, other: Description) -> bool:
         """Return whether this is `other`, or a later version of it."""

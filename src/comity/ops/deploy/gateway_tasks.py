@@ -69,10 +69,7 @@ def plan_remove(deployment: Deployment, node: int) -> Plan:
 
 def _holds_data(state: ClusterState) -> bool:
     """Return whether gateways receive database 0."""
-    status = state.leader.status or Status()
-    if status.gateways_hold_data is None:
-        refuse(f"comity {status.version} does not record gateways; first run comity deploy upgrade")
-    return status.gateways_hold_data
+    return (state.leader.status or Status()).gateways_hold_data
 
 
 def _plan_move(plan: Plan, survey: Survey) -> None:

@@ -206,6 +206,11 @@ class Host:
         """Return why the host cannot reach each (address, port), or "" for one that it can."""
         return msgspec.json.decode(self._probe("connect", targets), type=list[str])
 
+    def front_error(self, address: str, port: int, page: str) -> str:
+        """Return why the host's etcd front does not answer a probe's `page` with 200, or ""."""
+        authority = f"{NODE_SERVICE.secrets}/ca.crt"
+        return msgspec.json.decode(self._probe("front_error", address, port, page, authority), type=str)
+
     def try_target(self, url: str, directory: str, variables: Mapping[str, str]) -> TargetFacts:
         """Try a backup's target as its service would. `directory` is that of a file:// URL."""
         service = BACKUP_SERVICE

@@ -15,6 +15,7 @@ from comity.ops.deploy import (
     backup_service,
     checks,
     expectations,
+    fronts,
     observation,
     programs,
     services,
@@ -33,12 +34,20 @@ from comity.ops.deploy.deployment import (
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.target_check import check_target
+from comity.ops.doctor.encryption import check_master_keys
 from comity.ops.hosts import backup
 from comity.ops.hosts.creation import create_directory, tolerance_warning
 from comity.ops.hosts.nodes import have_own_places, initial_nodes
 from comity.server.errors import SettingsError
 from comity.server.pki_dir import ADMIN
 from comity.system.files import make_directory, replace_file
+
+_SUMMARY = (
+    "the cluster works; see comity status\nstore a copy of {} in a safe place: it has "
+    "the keys to the data and the backup\n"
+    "so that applications survive restarts and outages, run comity config set comity-outage wait,\n"
+    "and connect them through HAProxy or Sentinel; see comity manual operating/deployment"
+)
 
 
 def plan_install(
@@ -50,9 +59,11 @@ def plan_install(
     backup_options: Path | None = None,
     package: Path | None = None,
     per_host: int | None = None,
+    etcd_port: int | None = None,
 ) -> Plan:
     """Plan to install `per_host` nodes on each host, and a backup to `target`. For an existing cluster,
-    `hosts` may be empty. `backup_options` is a file of environment variables for the backup.
+    `hosts` may be empty. `backup_options` is a file of environment variables for the backup. An `etcd_port`
+    turns the etcd fronts on, and 0 turns them off.
     """
     exists = deployment.exists
     _check_arguments(deployment, hosts, cluster, target, exists=exists)
@@ -65,12 +76,7 @@ def plan_install(
     facts = {node: checks.check_host(deployment, node, may_be_blank=True, is_new=True) for node in nodes}
     blank = [node for node in nodes if not facts[node].node.data_entries]
     stopped = [node for node in nodes if not facts[node].node.is_active]
-    plan = Plan(
-        f"the cluster works; see comity status\nstore a copy of {deployment.path} in a safe place: it has "
-        "the keys to the data and the backup\n"
-        "so that applications survive restarts and outages, run comity config set comity-outage wait,\n"
-        "and connect them through HAProxy or Sentinel; see comity manual operating/deployment"
-    )
+    plan = Plan(_SUMMARY.format(deployment.path))
     plan.warnings += filter(None, [tolerance_warning(len(by_host(nodes)), deployment.per_host)])
     if exists and blank:
         _check_blank_nodes(plan, deployment, nodes, blank)
@@ -78,7 +84,7 @@ def plan_install(
         checks.check_space(node, facts[node])
     lacking = {node.host: facts[node] for node in nodes if node in blank or not facts[node].version}
     backup_host: Host | None = None
-    options = backup_environment.read(backup_options, deployment.report).encode() if backup_options else None
+    options = backup_environment.read(backup_options).encode() if backup_options else None
     is_new, changes_backup = len(blank) == len(nodes), target or options or deployment.chosen_backup_host
     if target := target or deployment.backup_target():
         backup_host = _choose_backup_host(plan, deployment, nodes, target, is_new=is_new)
@@ -110,7 +116,7 @@ def plan_install(
     if deployment.per_host > 1:
         is_unfinished = is_new or (deployment.path / UNFINISHED_FILE).exists()
         shared_hosts.plan_use(plan, deployment, nodes, is_new=is_unfinished)
-    plan.add("write and read through each node", partial(_verify, deployment))
+    plan.add("write and read through each node", partial(_verify, deployment, plan))
     fallback = ", with a further password if no saved one works" if exists else ""
     save_profile = partial(admin_profile.create_profile, deployment, nodes)
     plan.add(f"save a profile for the user {ADMIN}{fallback}", save_profile)
@@ -118,7 +124,22 @@ def plan_install(
         _plan_backup(plan, deployment, nodes, backup_host, target, options)
     elif not target:
         plan.warnings.append("the cluster has no backup; to add one, run comity deploy install --backup URL")
+    _plan_fronts(plan, deployment, nodes, package, etcd_port)
     return plan
+
+
+def _plan_fronts(
+    plan: Plan, deployment: Deployment, nodes: list[Node], package: Path | None, port: int | None
+) -> None:
+    if port and deployment.exists:
+        fronts.check_format(deployment)
+    if port is None or port:
+        fronts.check_hosts(nodes, port or 0)
+        if port and fronts.port_of(deployment) not in (0, port):
+            plan.losses.append(f"etcd's clients must move from port {fronts.port_of(deployment)} to {port}")
+        fronts.plan_update(plan, deployment, package, port or 0)
+    elif deployment.exists:
+        fronts.plan_removal(plan, deployment, nodes)
 
 
 def _check_arguments(
@@ -220,6 +241,11 @@ def _choose_backup_host(
         if host is None:
             plan.warnings.append("the backup runs on another host; to manage it, pass --backup-host")
             return None
+    if host is None and target != deployment.backup_target() and backup.archive_directory(target):
+        plan.losses.append(
+            f"unless {target} is shared storage, the backup will be lost with {nodes[0].address}, which also "
+            "has a node; use a bucket, or choose its host with --backup-host"
+        )
     host = host or nodes[0].host
     services.backup_facts(deployment, host, nodes)
     deployment.logins.backup = host.destination
@@ -261,11 +287,16 @@ def _start(deployment: Deployment, node: Node, is_blank: bool) -> None:
         replace_file(file, file.read_bytes() + b"%d\n" % node.id)
 
 
-def _verify(deployment: Deployment) -> None:
+def _verify(deployment: Deployment, plan: Plan) -> None:
+    """Test the cluster, and add to the summary what its encryption protects."""
     gateways = [each.id for each in deployment.gateways()]
     deployment.cluster.verify(gateways, lambda: failure_among(deployment.nodes()))
     (deployment.path / UNFINISHED_FILE).unlink(missing_ok=True)
     deployment.save()
+    for found in check_master_keys(
+        {each.node: each.status for each in deployment.cluster.statuses() if each.status}
+    ):
+        plan.result += f"\n{found.text}" + (f"\n{found.remedy}" if found.remedy else "")
 
 
 def _plan_backup(

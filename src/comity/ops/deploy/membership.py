@@ -11,7 +11,7 @@ from typing import Any
 from comity.keyspaces.catalogue import DEFAULT
 from comity.observe.group_status import Membership
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import admin_profile, checks, gateways, node_settings, roles, services
+from comity.ops.deploy import admin_profile, checks, fronts, gateways, node_settings, roles, services
 from comity.ops.deploy.cluster import ELECTION_TIMEOUT_S
 from comity.ops.deploy.deployment import Deployment, NewHost, Node, describe, failure_among, numbers_of
 from comity.ops.deploy.host import HostFacts
@@ -185,9 +185,11 @@ def _plan_learners(
     others = [each for each in survey.healthy if each not in joining]
     for new in joining:  # They may share a disk.
         checks.check_space(new, deployment.facts(new), survey.data_bytes * len(joining))
+        checks.check_key_source(plan, deployment, new)
     facts = deployment.facts(joining[0])
     services.provide_programs(plan, deployment, {joining[0].host: facts}, package, survey.versions)
     checks.check_network(deployment, joining, others)
+    fronts.check_hosts(joining, fronts.port_of(deployment))
     for new in joining:
         if omitted := node_settings.not_inherited(deployment, new):
             plan.warnings.append(
@@ -263,7 +265,9 @@ def join(deployment: Deployment, new: Node, names: Sequence[str]) -> None:
         if new.id in state.leader.addresses:
             return ""
         change = {"action": "add", "node": new.id, "peer": new.peer, "redis": new.redis, "keyspace": DEFAULT}
-        return change_members(state.leader, change | {"gateway": True} if new.is_gateway else change)
+        if new.is_gateway:  # The plan has moved database 0, or the operator has confirmed its exposure.
+            change |= {"gateway": True, "with_database_0": True}
+        return change_members(state.leader, change)
 
     cluster.wait(pending, timeout_s=ELECTION_TIMEOUT_S)
     deployment.install(new, join_token=token)
@@ -381,6 +385,7 @@ def _plan_follow_up(
     )
     if deployment.backup_target():
         _plan_backup(plan, deployment, survey, (new or others)[0], gone, package)
+    fronts.plan_update(plan, deployment, package)
 
 
 def _plan_backup(

@@ -1,9 +1,9 @@
 """`comity deploy stop` and `start`: the whole cluster around a planned power cut.
 
 Acknowledged writes are durable however the nodes stop. For the backup to have them too, writes must end
-before its last recovery point. `CLIENT PAUSE` does that, and unlike a write block it stores nothing: it needs
-no absent member, works on a standby, and ends by itself if the task is killed. The services stay enabled, so
-the cluster returns with the power, even if the administration machine does not.
+before its last recovery point. `CLIENT PAUSE` at each node does that, and unlike a write block it stores
+nothing: it needs no absent member, works on a standby, and ends by itself if the task is killed. The services
+stay enabled, so the cluster returns with the power, even if the administration machine does not.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import redis
 from msgspec.structs import replace
 
 from comity.ops.backup_control import backup_progress, describe_shortfall, node_missing_backup
-from comity.ops.deploy import checks, gateways, observation
+from comity.ops.deploy import checks, fronts, gateways, observation
 from comity.ops.deploy.cluster import ELECTION_TIMEOUT_S
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.faults import Fault, fault_of_host, faults_in
@@ -106,6 +106,7 @@ def plan_start(deployment: Deployment) -> Plan:
     if deployment.backup_target():
         plan.add("start the backup, and wait for a recovery point", start.resume_backup)
     plan.add("test the cluster", start.verify)
+    fronts.plan_update(plan, deployment)
     return plan
 
 
@@ -243,9 +244,10 @@ class _WritePause:
 
 
 def _send(node: Node, *words: str) -> str:
-    """Send a command to one node, and return its error or ""."""
+    """Send a command that covers only one node, and return its error or ""."""
     try:
         with connect(node.redis) as client:
+            client.execute_command("COMITY.SCOPE", "NODE")
             client.execute_command(*words)
     except (redis.RedisError, OSError) as error:
         return explain_error(error)

@@ -35,8 +35,9 @@ plugins = {p.dist.name for g in ("comity.protocols", "comity.engines") for p in 
 extras = [extra for extra, name in (("etcd", "aetcd"), ("postgresql", "psycopg")) if u.find_spec(name)]
 print(json.dumps(dict(known, extras=extras, plugins=sorted(plugins - {"comity"}))))"""
 DESCRIBE = f"""import comity
-from comity.formats.versions import SUPPORTED
-known = dict(version=comity.__version__, format=SUPPORTED.newest)
+from comity.formats import versions
+known = dict(version=comity.__version__, format=versions.SUPPORTED.newest)
+known["floor"] = getattr(versions, "FLOOR", 0)
 {_PRINT_CONTENTS}"""
 """Prints `Contents`. It runs in other releases, so the names that it imports must stay."""
 DESCRIBE_FILES = f"""import glob, importlib.metadata, sys
@@ -56,9 +57,11 @@ class Contents(msgspec.Struct, frozen=True):
     version: str = ""
     format: int = 0
     extras: tuple[str, ...] = ()
-    """The extras for external backends."""
+    """The extras for external backends and the etcd front."""
     plugins: tuple[str, ...] = ()
     """The packages that add protocols or backends."""
+    floor: int = 0
+    """The oldest format in which its nodes run."""
 
 
 UNKNOWN = Contents()
@@ -93,7 +96,7 @@ class Release:
         return f"comity {self.version}"
 
     def constraints(self) -> bytes:
-        """Read its `CONSTRAINTS`. Earlier releases have none."""
+        """Read its `CONSTRAINTS`, if it has any."""
         with zipfile.ZipFile(self.wheel) as wheel:
             return wheel.read(CONSTRAINTS) if CONSTRAINTS in wheel.namelist() else b""
 
@@ -132,6 +135,8 @@ class Programs:
     has_release: bool = False
     must_rebuild: bool = False
     """Whether the host has the surveyed release, but no longer the Python for which it was installed."""
+    lacks_python: bool = False
+    """Whether the host has no Python with which the surveyed release could be installed."""
     free_bytes: int = 0
 
     @property
@@ -173,15 +178,23 @@ def survey(host: Host, release: Release | None = None) -> Programs:
         override=found.get("override", ""),
         has_release="has_release" in found,
         must_rebuild="must_rebuild" in found,
+        lacks_python="lacks_python" in found,
         free_bytes=int(found.get("free", 0)) << 10,
     )
 
 
 def check(host: Host, found: Programs, release: Release | None = None) -> None:
-    """Refuse if a switch would have no effect on the host, or if the release would not fit."""
+    """Refuse if a switch would have no effect on the host, or if the release could not be installed."""
     if found.override:
         refuse(f"{found.override} on {host} names a program; make it start {PROGRAM_DIRECTORY}/comity")
-    if release and not found.has_release and found.free_bytes < RELEASE_BYTES:
+    if release is None or found.has_release:
+        return
+    if found.lacks_python:
+        refuse(
+            f"{host} has no Python 3.14 for {release}; install one with its venv module outside /home and "
+            "/root, and put python3.14 on root's PATH, as in /usr/local/bin"
+        )
+    if found.free_bytes < RELEASE_BYTES:
         refuse(
             f"{RELEASES_DIRECTORY} on {host} has {found.free_bytes >> 20:,} MiB free, and {release} needs "
             f"{RELEASE_BYTES >> 20:,} MiB"
@@ -222,6 +235,19 @@ def _install_wheels(host: Host, release: Release, extras: tuple[str, ...]) -> li
             raise HostError(f"{error}\nadd that wheel to {release.wheel.parent} with pip download") from None
         raise
     return sorted(_versions_in(installed) - _versions_in(constraints.decode()))
+
+
+def add_extra(host: Host, extra: str, release: Release | None) -> None:
+    """Add an extra to the selected program, from the wheels of `release` or else from the package index."""
+    archive, wheels = io.BytesIO(), release.dependencies if release else ()
+    with tarfile.open(fileobj=archive, mode="w", dereference=True) as tar:
+        for each in wheels:
+            tar.add(each, each.name)
+    try:
+        _call(host, "add_extra", extra, *(["--no-index"] if wheels else []), stdin=archive.getvalue())
+    except HostError as error:
+        advice = f"without a package index, pass a folder with the wheels of comity[{extra}] as --package"
+        raise HostError(f"{error}\n{advice}") from None
 
 
 def _versions_in(requirements: str) -> set[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import backup_service, checks, gateways, node_settings, services, startup
+from comity.ops.deploy import backup_service, checks, fronts, gateways, node_settings, services, startup
 from comity.ops.deploy.deployment import Deployment, Node, failure_among
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.survey import Survey
@@ -72,6 +72,7 @@ def plan_rebuild(
             _check_healthy(deployment, old, force=force)
         deployment.cluster.require_majority_without(lineage)
         checks.check_space(old, facts, survey.data_bytes)
+        checks.check_key_source(plan, deployment, old)
         services.provide_programs(plan, deployment, {old.host: facts}, package, survey.versions)
         checks.check_network(deployment, [old], [each for each in survey.healthy if each != old])
         plan.losses += survey.state.warnings()
@@ -105,6 +106,7 @@ def plan_rebuild(
     gateways.plan_updates(plan, deployment, survey.gateways, nodes)
     plan.add("write and read through each node", lambda: deployment.cluster.verify(down, watch))
     _plan_backup(plan, survey, old)
+    fronts.plan_update(plan, deployment, package)
     plan.result = f"node {place} is rebuilt, and is now {new}"
     if stage is Stage.REVOKED:
         plan.result = f"{new} is healthy since its last rebuild; pass --force to rebuild it again"

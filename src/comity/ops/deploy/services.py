@@ -7,13 +7,13 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from comity.ops.deploy import checks, node_folders, programs
+from comity.ops.deploy import checks, fronts, node_folders, programs
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host, HostFacts
 from comity.ops.deploy.plan import Plan, Report, refuse
 from comity.ops.deploy.programs import Release
 from comity.ops.hosts import backup
-from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, Service
+from comity.ops.hosts.layout import BACKUP_OPTIONS_FILE, BACKUP_SERVICE, NODE_SERVICE, Service
 from comity.server.certificates import NODE
 
 # The secrets go last, because they mark the host as ours until all else is done. A mount point cannot be
@@ -29,7 +29,10 @@ elif [ -e "$data" ]; then
     mv -T "$data" "$data$suffix"
     echo "$data$suffix"
 fi
-rm -f "$unit" ${settings:+"$settings.before"}
+unseal=${unit%/*}/unseal-$name.service
+if [ -e "$unseal" ]; then systemctl disable --quiet "unseal-$name"; fi
+rm -rf "/run/$name-keys"
+rm -f "$unit" "$unseal" ${settings:+"$settings.before"}
 systemctl daemon-reload
 systemctl reset-failed "$name" 2>/dev/null || true
 for path in "$settings" "$secrets"; do
@@ -39,10 +42,11 @@ sync -f /etc /var/lib"""
 
 
 def remove_service(host: Host, service: Service, report: Report) -> None:
-    """Stop a service for good, and move its data, settings and keys aside."""
+    """Stop a service for good, and move its data, settings and keys aside. A node's etcd front goes too."""
     suffix = time.strftime(".removed-%Y%m%dT%H%M%SZ", time.gmtime())
     settings = BACKUP_OPTIONS_FILE if service == BACKUP_SERVICE else service.settings
-    moved = host.run(_REMOVE, service.name, service.unit, service.data, settings, service.secrets, suffix)
+    script = f"{fronts.REMOVE}\n{_REMOVE}" if service == NODE_SERVICE else _REMOVE
+    moved = host.run(script, service.name, service.unit, service.data, settings, service.secrets, suffix)
     report(f"  kept on {host}: {', '.join(moved.split())}")
 
 

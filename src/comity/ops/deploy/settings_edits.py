@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+import tomlkit
+
 from comity.ops.deploy.plan import refuse
-from comity.ops.hosts.rendering import toml_string
 from comity.server.config import ServerConfig
 
 _BARE_KEY = "[A-Za-z0-9_-]+"
@@ -44,55 +45,30 @@ def _parse_value(name: str, text: str) -> Any:
 
 def edited(text: str, changes: Mapping[str, Any]) -> str:
     """Return `text` with these values by dotted name. None removes one. Raises `TOMLDecodeError`."""
+    tomllib.loads(text)  # Nodes read the file with this parser.
     for name, value in changes.items():
-        path, before = name.split("."), tomllib.loads(text)
-        wanted = _with_value(before, path, value)
-        if wanted != before:
-            matching = (each for each in _small_edits(text, path, value, wanted) if _means(each, wanted))
-            text = next(matching, "".join(f"{_pair([key], each)}\n" for key, each in wanted.items()))
+        document = tomlkit.parse(text)
+        _change(document, name.split("."), value)
+        text = document.as_string()
     return text
 
 
-def _with_value(table: dict[str, Any], path: Sequence[str], value: Any) -> dict[str, Any]:
+def _change(table: MutableMapping[str, Any], path: Sequence[str], value: Any) -> None:
     name, *rest = path
-    if rest:
-        if not isinstance(inner := table.get(name), dict):
-            if value is None:
-                return table
-            inner = {}
-        value = _with_value(inner, rest, value)
-    return {key: each for key, each in (table | {name: value}).items() if each is not None}
+    if rest and isinstance(table.get(name), dict):
+        _change(table[name], rest, value)
+    elif value is None:
+        if not rest:
+            table.pop(name, None)
+    elif rest:
+        _change(table, [name], {})
+        _change(table[name], rest, value)
+    elif table.get(name) != value:
+        table[name] = _inline(value) if isinstance(value, dict) else value
 
 
-def _small_edits(text: str, path: Sequence[str], value: Any, wanted: dict[str, Any]) -> Iterator[str]:
-    """Yield the texts in which one line is added, or adjacent lines are replaced. The parser then decides
-    which is right, so this need not understand TOML.
-    """
-    lines = text.removesuffix("\n").split("\n")
-    replacements = [[]] if value is None else [[_pair(path[at:], value)] for at in range(len(path))]
-    if len(path) > 1:  # For an inline table.
-        replacements.append([_pair(path[:1], wanted[path[0]])])
-    for count in range(len(lines) + 1):
-        for new in replacements:
-            for start in reversed(range(len(lines) - count + 1)):
-                if not count or any(key in lines[start] for key in path):
-                    yield "\n".join([*lines[:start], *new, *lines[start + count :], ""])
-
-
-def _means(text: str, wanted: dict[str, Any]) -> bool:
-    with suppress(tomllib.TOMLDecodeError):
-        return tomllib.loads(text) == wanted
-    return False
-
-
-def _pair(path: Sequence[str], value: Any) -> str:
-    name = ".".join(key if re.fullmatch(_BARE_KEY, key) else toml_string(key) for key in path)
-    return f"{name} = {_literal(value)}"
-
-
-def _literal(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(_pair([key], each) for key, each in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_literal, value)) + "]"
-    return toml_string(value) if isinstance(value, str) else str(value).lower()
+def _inline(values: Mapping[str, Any]) -> MutableMapping[str, Any]:
+    """Return a table without a header, which would take in the keys below it."""
+    table = tomlkit.inline_table()
+    table.update(values)
+    return table

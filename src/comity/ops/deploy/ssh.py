@@ -52,7 +52,7 @@ def address_of(destination: str) -> str:
     if real.lower() != name.lower():
         try:
             socket.getaddrinfo(name, None)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return real
     return name
 

@@ -7,20 +7,24 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from comity.observe.status import Status
+from comity.formats.versions import FLOOR
+from comity.observe.status import Status, upgrade_of
 from comity.ops.backup_control import backup_progress
-from comity.ops.deploy import programs, startup
+from comity.ops.deploy import fronts, offline_upgrade, programs, startup
 from comity.ops.deploy.checks import check_space
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import Host
-from comity.ops.deploy.plan import Plan, refuse
+from comity.ops.deploy.plan import BlockedError, Plan, refuse
 from comity.ops.deploy.programs import Programs, Release
 from comity.ops.deploy.rolling import Change, Rollout, state_if_any
 from comity.ops.hosts.layout import BACKUP_SERVICE
 from comity.ops.node_status import NodeStatus
-from comity.ops.rebuild.cluster_state import ClusterState
 
 ROLLBACK_ADVICE = "to return to the previous release, run comity deploy rollback"
+ROLLBACK_MARGIN_S = 6 * 3600
+"""With less running time left, a rollback first postpones the finalization. Otherwise it does not depend on a
+command that the faulty release would have to execute.
+"""
 
 
 @dataclass
@@ -33,6 +37,8 @@ class _Survey:
     is_backup_wanted: bool
     """Whether the backup should run. One that was stopped on purpose stays stopped."""
     programs: dict[Host, Programs]
+    is_offline: bool = False
+    """Whether all nodes must stop. Their statuses are then not read."""
 
     def reported(self, figure: Callable[[Status], int]) -> dict[int, int]:
         """Return a number from the status of each node that responds."""
@@ -51,17 +57,24 @@ class _Survey:
 
 def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: bool) -> Plan:
     """Install a release everywhere, finalize the upgrade, or both."""
+    if release is not None and offline_upgrade.is_needed(deployment, release):
+        return _plan_offline_upgrade(deployment, release, finalize=finalize)
     plan = Plan("")
     # The installed release may be what keeps all nodes down, as after a rollback that came too late.
     is_down = not finalize and not any(each.status for each in deployment.cluster.statuses())
-    found = _survey(deployment, plan, None if is_down else deployment.cluster.state(), release)
+    state = None if is_down else deployment.cluster.state()
+    found = _survey(plan, Rollout.of(deployment, plan, state), release)
     found.rollout.require_no_rebuild()
     if release is not None:
         _add_preparation(plan, found, release)
+        if _newer_versions(found, release):
+            _add_postponement(plan, found)
         _add_restarts(plan, found, dict.fromkeys(found.programs, release.program), release.version)
     is_changing = bool(plan.steps)
     _add_verification(plan, found)
     if finalize and (is_changing or found.format < max(found.reported(_newest_format).values())):
+        if any(found.reported(_is_held).values()):
+            refuse("the upgrade is on hold; to finalize it, first run comity upgrade resume")
         _check_left_out(found, release)
         if not is_changing:
             _check_uniform(found)
@@ -69,18 +82,37 @@ def plan_upgrade(deployment: Deployment, release: Release | None, *, finalize: b
             _check_backup_release(deployment, release)
         plan.losses.append("finalizing cannot be undone: no older release can run this cluster afterwards")
         plan.add("finalize the upgrade", partial(_finalize, deployment))
+    _add_result(plan, deployment)
+    return plan
 
+
+def _plan_offline_upgrade(deployment: Deployment, release: Release, *, finalize: bool) -> Plan:
+    plan = Plan("")
+    found = _survey(plan, offline_upgrade.rollout_of(deployment, plan), release)
+    found.is_offline = True
+    _add_preparation(plan, found, release)
+    switched = [each for each in found.rollout.nodes if found.programs[each.host].selects(release.program)]
+    offline_upgrade.add_steps(plan, found.rollout, release, switched)
+    if found.backup is not None:
+        _add_backup_restart(plan, found, found.backup, release.program, release.version)
+    _add_verification(plan, found)
+    if finalize:
+        plan.add("finalize the upgrade", partial(_finalize, deployment))
+    _add_result(plan, deployment)
+    return plan
+
+
+def _add_result(plan: Plan, deployment: Deployment) -> None:
     def conclude() -> None:
         plan.result = _upgrade_result(deployment.cluster.statuses())
 
     plan.add("read the nodes' versions", conclude)
-    return plan
 
 
 def plan_rollback(deployment: Deployment) -> Plan:
     """Return every host to the program that it had before the last upgrade."""
     plan = Plan("")
-    found = _survey(deployment, plan, state_if_any(deployment), None)
+    found = _survey(plan, Rollout.of(deployment, plan, state_if_any(deployment)), None)
     previous = {host: each.previous for host, each in found.programs.items() if each.previous}
     versions = {
         previous[host].version if host in previous else found.version_on(host) for host in found.programs
@@ -89,6 +121,11 @@ def plan_rollback(deployment: Deployment) -> Plan:
     if not previous:
         refuse(f"comity deploy has not upgraded these hosts, so it knows no previous release; {otherwise}")
     for each in previous.values():
+        if each.format < FLOOR:
+            refuse(
+                f"the previous release, comity {each.version}, is too old for this command to return to; "
+                f"nothing was changed; see {offline_upgrade.PROCEDURE}"
+            )
         if each.format < found.format:
             refuse(
                 f"the upgrade is finalized: the cluster has format {found.format}, and comity {each.version} "
@@ -102,17 +139,32 @@ def plan_rollback(deployment: Deployment) -> Plan:
     version = versions.pop()
     wanted = {host: each.selected for host, each in found.programs.items()}
     wanted |= {host: each.program for host, each in previous.items()}
+    _add_postponement(plan, found)
     _add_restarts(plan, found, wanted, version, advice="")
     _add_verification(plan, found)
     plan.result = f"every node runs comity {version}"
     return plan
 
 
-def _survey(
-    deployment: Deployment, plan: Plan, state: ClusterState | None, release: Release | None
-) -> _Survey:
-    rollout = Rollout.of(deployment, plan, state)
-    nodes = rollout.nodes
+def _add_postponement(plan: Plan, found: _Survey) -> None:
+    """Keep the upgrade from finalizing itself before the first node has returned to an older release."""
+    cluster = found.deployment.cluster
+
+    def postpone() -> None:
+        running = [each.status for each in cluster.statuses() if each.status]
+        upgrades = [each.upgrade for each in running if each.upgrade and not each.quorum_lost]
+        is_near = any(each.left_s < ROLLBACK_MARGIN_S and not each.is_held for each in upgrades)
+        if is_near and all(each.can_finalize for each in running):  # An older node stops the count itself.
+            cluster.execute("COMITY.FINALIZE", "POSTPONE")
+        if max(map(_written_format, running), default=0) > found.format > 0:
+            raise BlockedError("the upgrade has been finalized meanwhile, so no node was rolled back")
+
+    if any(each.status and each.status.upgrade for each in found.rollout.statuses.values()):
+        plan.add("keep the upgrade from finalizing itself", postpone)
+
+
+def _survey(plan: Plan, rollout: Rollout, release: Release | None) -> _Survey:
+    deployment, state, nodes = rollout.deployment, rollout.state, rollout.nodes
     if release is not None:
         for node in nodes:
             check_space(node, deployment.facts(node))
@@ -140,7 +192,7 @@ def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
     """Add the steps that change no service: install the release everywhere, and record the way back."""
     behind = [host for host, each in found.programs.items() if not each.selects(release.program)]
     versions = {host: found.version_on(host) for host in found.programs}
-    if newer := sorted({each for each in versions.values() if _numbers(each) > _numbers(release.version)}):
+    if newer := _newer_versions(found, release):
         plan.losses.append(f"{release} is older than the installed release, {newer[-1]}")
     for host in behind:
         text = f"install {release} on {host} beside {versions[host] or 'its program'}, and check that it runs"
@@ -159,6 +211,12 @@ def _add_preparation(plan: Plan, found: _Survey, release: Release) -> None:
         plan.add("record the present programs for a rollback", remember)
 
 
+def _newer_versions(found: _Survey, release: Release) -> list[str]:
+    """Return the installed versions that are newer than `release`."""
+    versions = {found.version_on(host) for host in found.programs}
+    return sorted(each for each in versions if _numbers(each) > _numbers(release.version))
+
+
 def _put(found: _Survey, host: Host, release: Release) -> None:
     contents = programs.put(host, release, found.programs[host].contents, found.deployment.report)
     if contents.format < found.format:
@@ -166,13 +224,18 @@ def _put(found: _Survey, host: Host, release: Release) -> None:
             f"the cluster has format {found.format}, and {release} reads only up to {contents.format}; "
             "no service was changed; use a newer release"
         )
+    if contents.format < FLOOR or contents.floor > (found.format or contents.floor):
+        refuse(
+            f"this command cannot bring the cluster to {release}; no service was changed; install that "
+            "release on this machine, and repeat the command with it"
+        )
     _check_settings(found, host, release.program, release.version)
 
 
 def _check_settings(found: _Survey, host: Host, program: str, version: str) -> None:
     """Refuse to stop a node for a release that rejects its settings."""
     for node in found.rollout.nodes:
-        if node.host != host or node in found.rollout.down:
+        if node.host != host or (node in found.rollout.down and not found.is_offline):
             continue
         if error := startup.settings_error(node, found.deployment.facts(node).node.settings, program):
             refuse(f"comity {version} would not start {node}: {error}; first run comity deploy configure")
@@ -223,6 +286,7 @@ def _add_verification(plan: Plan, found: _Survey) -> None:
             "wait for a recovery point",
             lambda: cluster.wait_for_recovery_point(lambda: backup.failure_of(BACKUP_SERVICE)),
         )
+    fronts.plan_update(plan, found.deployment)
 
 
 def _check_left_out(found: _Survey, release: Release | None) -> None:
@@ -276,11 +340,15 @@ def _finalize(deployment: Deployment) -> None:
 
 
 def _written_format(status: Status) -> int:
-    return status.format or 0
+    return status.format
 
 
 def _newest_format(status: Status) -> int:
-    return status.newest_format or 0
+    return status.newest_format
+
+
+def _is_held(status: Status) -> bool:
+    return status.upgrade is not None and status.upgrade.is_held
 
 
 def _not_finalized(seen: list[NodeStatus], figure: Callable[[Status], int]) -> str:
@@ -298,8 +366,12 @@ def _upgrade_result(seen: list[NodeStatus]) -> str:
     statuses = [each.status for each in seen if each.status]
     versions = " and ".join(sorted({each.version for each in statuses}))
     if any(each.can_finalize for each in statuses):
-        return (
-            f"the nodes run comity {versions}, and comity deploy rollback is still possible\n"
-            "to enable the new features, run comity deploy upgrade --finalize"
-        )
+        lines = [f"the nodes run comity {versions}, and comity deploy rollback is still possible"]
+        if upgrade := upgrade_of(statuses):
+            lines.append(f"finalizing the upgrade ends that, and enables its fixes; {upgrade.describe()}")
+        if upgrade and upgrade.is_held:
+            return "\n".join(lines)
+        if upgrade:
+            lines.append("to keep the rollback possible, run comity upgrade hold")
+        return "\n".join([*lines, "to finalize it now, run comity deploy upgrade --finalize"])
     return f"the nodes run comity {versions}, and the cluster has their newest format"

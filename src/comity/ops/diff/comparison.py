@@ -144,12 +144,8 @@ class Comparison:
 
     def _batches(self) -> Iterator[list[bytes]]:
         """Yield the keys of A, and then those of B that A lacks."""
-
-        def incomplete(name: bytes, reason: str) -> None:
-            self._report(Finding(UNKNOWN, None, name, reason))
-
-        yield from self._a.keys(self._in_a, incomplete)
-        for keys in self._b.keys(self._in_b, incomplete):
+        yield from self._a.keys(self._in_a)
+        for keys in self._b.keys(self._in_b):
             compared = self._a.existing(self._in_a, keys)
             yield [key for key in keys if key not in compared]
 

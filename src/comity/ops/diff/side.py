@@ -65,17 +65,15 @@ class Side:
         """Return whether a database may have keys."""
         return database in self.databases or bool(self.servers.unlisted_databases)
 
-    def keys(self, database: int, incomplete: Callable[[bytes, str], None]) -> Iterator[list[bytes]]:
-        """Yield the keys in batches, some perhaps twice. `incomplete` gets what is not listed, and why."""
+    def keys(self, database: int) -> Iterator[list[bytes]]:
+        """Yield the keys in batches, some perhaps twice."""
         servers = self.servers
         if not self.may_have(database):
             return
         scans = [(master, self._match) for master in servers.masters]
         if servers.is_comity:
             entry = servers.masters[0]
-            scans += comity_source.keyspace_scans(
-                servers.connection(entry), entry, database, self._match, incomplete
-            )
+            scans += comity_source.keyspace_scans(servers.connection(entry), entry, database, self._match)
         for address, pattern in scans:
             yield from self.scanner.scan_keys(address, database, pattern)
 
@@ -84,7 +82,9 @@ class Side:
         readings = _Readings(digest)
         for address, owned in self._by_master(database, keys):
             with closing(CopyLedger()) as ledger:
-                reader = _KeyReader(self.servers, self._features, ledger, readings, address, database, 0)
+                reader = _KeyReader(
+                    self.servers, self._features, ledger, readings, address, database, 0, lambda *_: None
+                )
                 reader.copy(owned, once_per_scan=False)
         return {key: readings.found.get(key, MISSING) for key in keys}
 

@@ -6,12 +6,13 @@ from collections.abc import Iterator, Sequence
 
 from comity.node.runtime.alert_rules import RULES
 from comity.node.status.problems import AVAILABILITY_TOPICS, find_problems
-from comity.node.status.survey import Report, Survey, name_nodes
+from comity.node.status.survey import Report, Survey
 from comity.node.status.verdict import judge
 from comity.observe.messages import shown_subject
 from comity.observe.status import decode_status
 from comity.ops import admin_http
 from comity.ops.backup_place import find_weakness
+from comity.ops.doctor.encryption import check_master_keys
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus
@@ -49,9 +50,7 @@ def check_verdict(reports: Sequence[Report]) -> Iterator[Finding]:
     ends_ms = [end for each in reports for end in each.clock_ms or ()]
     if ends_ms and "clocks" not in topics:
         yield Finding(FINE, "clocks", f"node clocks agree within {max(ends_ms) - min(ends_ms):.0f} ms")
-    encrypted = [each.node for each in reports if each.status and decode_status(each.status).encrypted]
-    if encrypted and "encryption" not in topics:
-        yield Finding(FINE, "encryption", f"data is encrypted at rest on {name_nodes(encrypted)}")
+    yield from check_master_keys({each.node: decode_status(each.status) for each in reports if each.status})
 
 
 def check_alerts(reports: Sequence[Report]) -> Iterator[Finding]:

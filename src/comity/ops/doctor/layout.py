@@ -36,14 +36,14 @@ def check_layout(reports: Sequence[Report]) -> Iterator[Finding]:
 def _check_shards(keyspace: KeyspaceView, sizes: dict[int, int]) -> Iterator[Finding]:
     """If the same nodes hold all shards, only the leaders can be spread, and one for each node does that."""
     name, shards = keyspace.name, keyspace.shards
-    nodes = len({node for shard in shards for node in shard.nodes or ()})
+    nodes = len({node for shard in shards for node in shard.nodes})
     if keyspace.replication not in _LOG_FOR_EACH_SHARD or not all(
-        len(shard.nodes or ()) == nodes and shard.number in sizes for shard in shards
+        len(shard.nodes) == nodes and shard.number in sizes for shard in shards
     ):
         return
     for_data = max(1, math.ceil(sum(sizes[shard.number] for shard in shards) / PLANNED_SHARD_BYTES))
-    # Automatic splits had a reason, and are undone when it ends. An earlier release does not report them.
-    if (keyspace.requested_shards or len(shards)) > SPARE_SHARDS_FACTOR * max(nodes, for_data):
+    # Automatic splits had a reason, and are undone when it ends.
+    if (keyspace.requested_shards or 0) > SPARE_SHARDS_FACTOR * max(nodes, for_data):
         text = f"keyspace {name} has {len(shards)} shards on the same nodes, which only slows its writes"
         remedy = f"unless its data will grow, run {_alter(name, f'--shards {for_data}')}"
         if nodes > for_data:
@@ -53,7 +53,7 @@ def _check_shards(keyspace: KeyspaceView, sizes: dict[int, int]) -> Iterator[Fin
 
 def _check_replicas(keyspace: KeyspaceView) -> Iterator[Finding]:
     """Further replicas add capacity only where they serve reads by themselves."""
-    name, replicas = keyspace.name, max(shard.replicas or 0 for shard in keyspace.shards)
+    name, replicas = keyspace.name, max(shard.replicas for shard in keyspace.shards)
     needs_leader = keyspace.replication in _READS_AT_THE_LEADER and keyspace.level == LINEARIZABLE
     if needs_leader and replicas > MAX_USEFUL_REPLICAS:
         text = f"keyspace {name} has {replicas} replicas, and its leader sends every write to all of them"

@@ -17,6 +17,7 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import may_be_ambiguous
 from comity.store.rdb.writing import length, string
 from comity.store.scripts.libraries import uses_server_global
+from comity.store.types.data_type import DataType
 from comity.store.types.registry import TYPES, key_pieces, type_of
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.system.files import replacing
@@ -54,16 +55,18 @@ class RdbFile:
         )
         self.keys_by_database: Counter[int] = Counter()
         """The number of keys in each database that the latest call of `parts` has encoded."""
-        self._module_types: set[str] = set()
+        self._module_types: set[DataType] = set()
         """The encoded types that Redis can load only with a module."""
         self._ambiguous_stream: bytes | None = None
         """The key of an encoded stream that only old servers, or only new ones, can read."""
 
     def warnings(self) -> list[str]:
-        """Return the reasons for which a server may not load what `parts` has encoded, or would lack data."""
+        """Return the reasons for which a server may not load what `parts` has encoded, or lack an index."""
         found = [
-            f"the file has {plural}; a server without their Redis module rejects the whole file"
-            for plural in sorted(self._module_types)
+            f"the file has {each.plural}; Redis and Valkey reject the whole file, but comity imports it"
+            if each.copying.is_only_in_comity
+            else f"the file has {each.plural}; a server without their Redis module rejects the whole file"
+            for each in sorted(self._module_types, key=lambda each: each.plural)
         ]
         found += [
             f"the function library {name} uses Valkey's Lua variable `server`, so Redis rejects the whole "
@@ -76,7 +79,6 @@ class RdbFile:
             for home, definition in indexes.all_indexes(self._image.catalogue)
             if home in self._keyspaces
         ]
-        found += [text for name in self._keyspaces for text in self._image.dropped_siblings(name)]
         if self._ambiguous_stream is not None:
             name, version = ("Valkey", "9.1") if self._flavor.is_valkey else ("Redis", "8.8")
             is_old = self._flavor.is_old
@@ -133,7 +135,7 @@ class RdbFile:
                     if value.kind.has_field_ttls and 0 < last_expiry_ms(value) <= context.now_ms:
                         continue
                     if (data_type := type_of(value)) in _MODULE_TYPES:
-                        self._module_types.add(data_type.plural)
+                        self._module_types.add(data_type)
                     has_listpacks = data_type in _TYPES_WITH_LISTPACKS
                 if not count:
                     pending += bytes((DATABASE,)) + length(database)

@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +24,7 @@ from comity.backup.node_client import Nodes
 from comity.backup.replay import read_restore_point, replay
 from comity.backup.service import RETRY_S
 from comity.backup.targets import Folder
-from comity.node.runtime.messages.backup import EXPORT_RUN, Progress
+from comity.node.runtime.messages.backup import EXPORT_RUN, export_progress
 from comity.ops.backup_common import scratch_storage
 from comity.security.ciphers import KEY_BYTES
 from comity.store.engines.packed import PackedEngine
@@ -80,7 +81,7 @@ class _ScratchArchive(Archive):
 
 def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> PackName:
     """Copy the cluster until there is a complete recovery point, and return the name of its segment."""
-    capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, archive.add, SEGMENT_BYTES), Progress)
+    capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, archive.add, SEGMENT_BYTES), export_progress)
     progress_s = nodes.now_s()
     while True:
         began_s = nodes.now_s()
@@ -118,7 +119,22 @@ def take_snapshot(
         yield Snapshot(image, point.at_ms, missed_writes_warning(point.groups.values()))
 
 
-def external_keyspaces_warning(image: Image) -> str:
-    """Return a warning that names the keyspaces whose keys are not in the image, or "" if there are none."""
-    names = ", ".join(sorted(image.external_keyspaces))
-    return names and f"keyspaces in external backends are not exported: {names}"
+def omissions(snapshot: Snapshot) -> dict[str, str]:
+    """Return the data that an RDB file would lack, by the option of `comity export` that accepts that."""
+    image = snapshot.image
+    external = ", ".join(sorted(image.external_keyspaces))
+    found = {
+        "--skip-external": external and f"keyspaces in external backends are not exported: {external}",
+        "--drop-siblings": "; ".join(chain.from_iterable(map(image.dropped_siblings, image.shard_maps))),
+        "--partial": snapshot.warning,
+    }
+    return {option: text for option, text in found.items() if text}
+
+
+def require_complete(snapshot: Snapshot, accepted: Collection[str] = ()) -> None:
+    """Raise `BackupError` if there are other `omissions` than those that the options in `accepted` name."""
+    if found := {option: text for option, text in omissions(snapshot).items() if option not in accepted}:
+        raise BackupError(
+            f"nothing was written, because the file would lack data ({'; '.join(found.values())}); "
+            f"to accept that, run `comity export` with {' '.join(found)}"
+        )

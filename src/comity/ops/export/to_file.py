@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,7 +12,7 @@ from comity.backup.node_client import RespNodes
 from comity.ops.backup_control import backup_progress, open_connection
 from comity.ops.errors import CommandError
 from comity.ops.export.rdb_file import RdbFile
-from comity.ops.export.snapshot import external_keyspaces_warning, take_snapshot
+from comity.ops.export.snapshot import omissions, require_complete, take_snapshot
 from comity.ops.redis_connection import resolve_url
 from comity.store.errors import StoreError
 from comity.store.rdb.flavors import Flavor
@@ -31,13 +32,13 @@ class ExportResult(NamedTuple):
 
 
 def export_to_file(
-    url: str, path: Path | None, flavor: Flavor, scratch: Path | None, *, skip_external: bool
+    url: str, path: Path | None, flavor: Flavor, scratch: Path | None, accepted: Collection[str]
 ) -> ExportResult:
     """Export the cluster at `url` to a file, or to standard output if `path` is None.
 
     A file whose name ends in .gz is gzipped. Temporary files go to `scratch`, or else beside the file, or
-    else to the system's temporary directory. Raises `CommandError`, also if a keyspace is in an external
-    backend and `skip_external` is not set.
+    else to the system's temporary directory. Raises `CommandError`, also for `omissions` whose options are
+    not in `accepted`.
     """
     gzipped = path is not None and path.suffix.lower() == ".gz"
     if path is not None:
@@ -56,9 +57,7 @@ def export_to_file(
 
     try:
         with take_snapshot(nodes, resolve_url(url), scratch, disconnect) as snapshot:
-            external = external_keyspaces_warning(snapshot.image)
-            if external and not skip_external:
-                raise CommandError(f"{external}; pass --skip-external to export the rest", 1)
+            require_complete(snapshot, accepted)
             file = RdbFile(snapshot, flavor)
             if path is None:
                 sys.stdout.buffer.writelines(file.parts())
@@ -70,7 +69,7 @@ def export_to_file(
                 dict(file.keys_by_database),
                 len(snapshot.image.catalogue.libraries),
                 file.has_field_ttls,
-                list(filter(None, (external, snapshot.warning, *file.warnings()))),
+                [*omissions(snapshot).values(), *file.warnings()],
             )
     except (BackupError, StoreError, OSError) as error:
         raise CommandError(str(error), 1) from None

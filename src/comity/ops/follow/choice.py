@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import cache, partial
 from typing import NamedTuple
 
+from comity.ops.errors import CommandError
 from comity.ops.follow import comity_block, redis_block
-from comity.ops.follow.between_clusters import ClusterDuties, StandbyDuties
+from comity.ops.follow.between_clusters import ClusterDuties, Consent, StandbyDuties
 from comity.ops.follow.follower import MAX_LAG_S, Follower
 from comity.ops.follow.psync.source import TIMEOUTS, PsyncForbiddenError, PsyncSource
 from comity.ops.follow.scans import ScanSource
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
+from comity.ops.follow.standby_reports import reporting_format
 from comity.ops.importer.comity_source import create_keyspaces
 from comity.ops.importer.indexes import IndexCopier
+from comity.ops.transfer import shortfalls
 from comity.ops.transfer.servers import SourceServers, options_by_address, reachable_options, source_options
 from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
@@ -41,6 +45,9 @@ class FollowOptions(NamedTuple):
     primary: str
     replace_all: bool
     standby: bool
+    accepted: tuple[str, ...] = ()
+    """The options of `comity.ops.transfer.shortfalls` that the operator has passed."""
+    count_as_replica: bool = False
 
     @property
     def selects_all(self) -> bool:
@@ -68,28 +75,42 @@ def open_follower(
         segments = from_backup(options.source, options.encryption_key, primary, target, others)
     else:
         segments = from_cluster(reachable_options(options.source))
+    primary_url = options.primary if servers is None else options.source
+    primaries = options_by_address(primary_url) if options.standby and primary_url else []
     with closing(segments):
         mirrors = target.limits.is_comity and options.selects_all
-        duties = ClusterDuties(segments, target, tell, mirrors)
+        is_encrypted = shortfalls.is_encrypted(servers) if servers else bool(options.encryption_key)
+        if_encrypted = cache(partial(shortfalls.of_encryption, target.limits.is_comity, options.url))
+        consent = Consent(options.accepted, if_encrypted() if is_encrypted else {}, if_encrypted)
+        duties = ClusterDuties(segments, target, tell, mirrors, consent)
         if options.standby:
-            duties = StandbyDuties(segments, target, tell, redact_url(options.source), options.replace_all)
-        elif servers is not None and not mirrors:
-            create_keyspaces(servers.connection(servers.masters[0]), target)
+            name = redact_url(options.source)
+            duties = StandbyDuties(segments, target, tell, name, options.replace_all, consent)
+        elif servers is not None:  # This need not wait until the source is loaded.
+            found = shortfalls.of_running_source(servers, target, options.url)
+            shortfalls.require_accepted(found, options.accepted)
+            if not mirrors:
+                create_keyspaces(servers.connection(servers.masters[0]), target)
         max_lag_s = BACKUP_LAG_S if servers is None else MAX_LAG_S
-        yield Follower(
-            segments, target, owns_libraries=options.selects_all, duties=duties, max_lag_s=max_lag_s
-        )
+        with reporting_format(options.url, primaries):
+            yield Follower(
+                segments, target, owns_libraries=options.selects_all, duties=duties, max_lag_s=max_lag_s
+            )
 
 
 def _open_redis(options: FollowOptions, servers: SourceServers, target: Target, tell: Tell) -> Source:
+    if not options.count_as_replica and redis_block.counts_replicas(servers):
+        raise CommandError(
+            "the source would count this import for min-replicas-to-write, and accept writes with one real "
+            "replica too few; nothing was changed. Follow one of its replicas, or pass --count-as-replica "
+            "and raise the setting by 1 while the import runs",
+            2,
+        )
     try:
-        source = PsyncSource(reachable_options(options.source), options.master, target.wants)
+        return PsyncSource(reachable_options(options.source), options.master, target.wants)
     except PsyncForbiddenError as error:
         tell(f"cannot replicate the source ({error}); scanning it instead, so a cutover needs a final scan")
         return ScanSource(servers, target)
-    for warning in source.warnings:
-        tell(f"warning: {warning}")
-    return source
 
 
 def is_blocked(servers: SourceServers) -> bool:

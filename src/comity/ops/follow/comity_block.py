@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from comity.formats import phrases
 from comity.keyspaces.catalogue import WriteState
 from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
 from comity.ops.transfer.connection import is_error
@@ -39,8 +38,6 @@ def block(call: Call, source_name: str = "") -> None:
     """
     was_blocked = is_blocked(call)
     reply = call(WRITES, b"BLOCK", *([source_name.encode()] if source_name else []))
-    if is_error(reply) and phrases.WRONG_ARITY in str(reply):  # Format 10 stores no name.
-        reply = call(WRITES, b"BLOCK")
     if not is_error(reply):
         return
     reason = str(reply)

@@ -34,7 +34,7 @@ class Edits(NamedTuple):
     commands: list[Command]
     """The first asks whether the key exists, and the last for its length."""
     length: int | None
-    """The length that the value must have afterwards, or None if that depends on the time."""
+    """The length that the value must have afterwards, or None if that is not known."""
     has_other_expiry: bool
     """Whether the destination's key has an expiry time that no longer applies, and may be gone by now."""
 
@@ -109,7 +109,9 @@ class EditTracker:
         self.track(database, key, stored)
         commands = [(b"EXISTS", key), *commands, type_of(value).preview.length_read(key)]
         has_expiring_fields = value.kind.has_field_ttls and len(value.trees) > 1
-        length = None if has_expiring_fields else _length(value)
+        has_exact_length = type_of(value).copying.has_exact_length
+        is_exact = not has_expiring_fields and (has_exact_length is None or has_exact_length(value))
+        length = _length(value) if is_exact else None
         return Edits(commands, length, sent.expires_ms not in (0, expires_ms))
 
     def forget_key(self, database: int, key: bytes) -> None:

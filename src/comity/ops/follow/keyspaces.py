@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -11,8 +12,9 @@ import redis
 from msgspec.structs import replace
 
 from comity import protocols
-from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name
-from comity.keyspaces import databases, feeds
+from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, key_prefix, number_in_name
+from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
+from comity.keyspaces import databases, feeds, spared
 from comity.keyspaces.catalogue import DEFAULT, ENGINE, Catalogue, DesiredState
 from comity.keyspaces.migrations import FROZEN, current_spec
 from comity.observe.status import decode_status
@@ -22,6 +24,8 @@ from comity.placement import RANGE, WHOLE
 
 STILL_CHANGING = "is still being changed on the standby"
 """The end of a problem that passes by itself."""
+IS_EXTERNAL = "is not copied, because it is in an external backend"
+"""The end of a problem that the operator can accept."""
 KEPT = "kept"
 """The state of a keyspace that was dropped with KEEP. Its groups remain, as a part of `default`."""
 
@@ -59,12 +63,12 @@ class KeyspaceMirror:
         if is_error(rows := self._call(b"KEYSPACE", b"LIST")):
             return [f"cannot list the destination's keyspaces: {rows}"]
         if not is_error(status := self._call(b"COMITY.STATUS")):
-            self._voters = len(decode_status(status).member_addresses) or 1
+            self._voters = len(decode_status(status).addresses) or 1
         present, problems = {row[0].decode() for row in rows if row[1] != b"byzantine"}, []
         for name, spec in _specs(catalogue, with_new=True).items():
             own = database_keyspace(databases.database_of(catalogue, name)) if _is_database(name) else name
             if own not in present or spec.replication == ENGINE:
-                problems += self._create(own, spec)
+                problems += self._create(own, spec, catalogue)
         return problems
 
     def mirror(self, catalogue: Catalogue) -> list[str]:
@@ -83,7 +87,7 @@ class KeyspaceMirror:
             unswapped = self._swap(catalogue, wanted)
             for name, spec in wanted.items():
                 if not (unswapped and _is_database(name)):
-                    problems += self._define(name, spec)
+                    problems += self._define(name, spec, catalogue)
             self._read()
         except redis.ResponseError as error:
             return [f"cannot list the destination's keyspaces: {error}"]
@@ -93,7 +97,7 @@ class KeyspaceMirror:
         """After the last key, begin the creations and drops that the source may have acknowledged."""
         specs, problems = _specs(catalogue, with_new=True), []
         for name in sorted(specs.keys() - _specs(catalogue).keys()):
-            problems += self._create(name, specs[name])
+            problems += self._create(name, specs[name], catalogue)
         for name, each in catalogue.desired.items():
             move = catalogue.migrations.get(name)
             is_deleted = move is not None and move.desired.drop and move.stage == FROZEN
@@ -104,7 +108,7 @@ class KeyspaceMirror:
     def _read(self) -> None:
         """Read the destination's keyspaces. Raise an error reply."""
         rows, status = self._ask(b"KEYSPACE", b"LIST"), decode_status(self._ask(b"COMITY.STATUS"))
-        self._voters, numbers = len(status.member_addresses) or 1, status.databases or {}
+        self._voters, numbers = len(status.addresses) or 1, status.databases
         found = {row[0].decode(): Present("", KEPT, 0) for row in self._ask(b"COMITY.ROUTES")[1]}
         for name, mode, _, state in ([word.decode() for word in row] for row in rows):
             found[name] = Present(mode, state, numbers.get(name, number_in_name(name)))
@@ -125,7 +129,10 @@ class KeyspaceMirror:
         return reply
 
     def _change(self, verb: str, name: str, *words: str) -> list[str]:
-        return attempt(self._call, f"{verb.lower()} keyspace '{name}'", "KEYSPACE", verb, name, *words)
+        """Send a change. It may drop siblings, because the destination is to be as its source is."""
+        send = partial(attempt, self._call, f"{verb.lower()} keyspace '{name}'", "KEYSPACE", verb, name)
+        problems = send(*words)
+        return send(*words, DROP_SIBLINGS) if problems and DROP_SIBLINGS in problems[0] else problems
 
     def _drop(self, name: str, catalogue: Catalogue) -> list[str]:
         mode, state, _ = self._present[name]
@@ -169,15 +176,19 @@ class KeyspaceMirror:
                 problems += failed or _changing(name)
         return problems
 
-    def _create(self, name: str, spec: DesiredState) -> list[str]:
+    def _create(self, name: str, spec: DesiredState, catalogue: Catalogue) -> list[str]:
         if spec.replication == ENGINE:
-            return [f"keyspace '{name}' is not copied, because it is in an external backend"]
-        return self._change("CREATE", name, *_definition(spec, self._voters, {}))
+            return [f"keyspace '{name}' {IS_EXTERNAL}"]
+        create = partial(self._change, "CREATE", name, *_definition(spec, self._voters, {}))
+        mark = spared.settings_with_marks(catalogue).get(f"{name}:{spared.SETTING}", spared.NONE)
+        problems = create(SPARED_FROM, mark) if key_prefix(name) else create()
+        # A cluster that has no marks yet spares all named keyspaces.
+        return create() if problems and SPARED_FROM in problems[0] else problems
 
-    def _define(self, name: str, spec: DesiredState) -> list[str]:
+    def _define(self, name: str, spec: DesiredState, catalogue: Catalogue) -> list[str]:
         present = self._present.get(name)
         if present is None or present.state == KEPT or spec.replication == ENGINE:
-            return self._create(name, spec) or _changing(name)
+            return self._create(name, spec, catalogue) or _changing(name)
         if present.state not in ("active", "moving"):
             return _changing(name)
         info = json.loads(self._ask(b"KEYSPACE", b"INFO", name.encode()))

@@ -92,7 +92,7 @@ def addresses_of(servers: Iterable[tuple[str, int]]) -> list[str]:
     for host, port in servers:
         try:
             found |= {f"{each[4][0]}:{port}" for each in socket.getaddrinfo(host, port)}
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             found.add(f"{host}:{port}")
     return sorted(found)
 
@@ -187,6 +187,12 @@ class FollowerLock:
                     shutil.rmtree(other.temporary_directory, ignore_errors=True)
                 if path != self.path:
                     _remove(path)
+
+    def abandon(self) -> None:
+        """Withdraw the marker of a follower that has changed nothing, so that none resumes it."""
+        if not self.is_resuming:
+            with _directory_locked():
+                _remove(self.path)
 
     def finish(self, *, has_source_lost_keys: bool = False) -> None:
         """Record durably that this import must not touch the destination's keys again."""

@@ -4,6 +4,7 @@ Writers get NOREPLICAS, so they know that nothing was done. CLIENT PAUSE would i
 execute them when it ends, after the cutover. It would also hold Sentinel's messages, and cause a failover.
 
 The blocking value encodes the settings that it replaces, so that any process can lift the block.
+A restart forgets it, unless the server can save it in a configuration file. Nothing else there outlasts one.
 
 Some servers accept the setting without enforcing it. So each master must reject a write that changes nothing,
 both as a command and in a script.
@@ -28,6 +29,7 @@ BLOCKING = 2_000_000_000
 """What the block adds to `min-replicas-to-write`."""
 HAD_NO_LAG = 1_000_000
 """What it also adds if it had to change `min-replicas-max-lag` from 0, which turns the demand off."""
+NO_FILE = "it has no configuration file"
 MAX_CHAIN = 8
 PROBE_SCRIPT = b"return redis.pcall('SET', KEYS[1], '', 'XX')"
 _FAILURES = (OSError, ValueError, redis.RedisError)
@@ -68,6 +70,37 @@ def lift(servers: SourceServers) -> list[Address]:
     if failures:
         raise redis.RedisError(f"cannot lift the block on {failures}")
     return lifted
+
+
+def save(servers: SourceServers) -> dict[str, str]:
+    """Write each node's block, or the lack of one, to its configuration file. Return why not, by node."""
+    failures = {}
+    try:
+        servers.close()  # Its connections may have been idle for days.
+        servers.discover()
+        nodes = _nodes(servers, skips_unreachable=True)
+    except _FAILURES as error:
+        return {_name(servers.seed): str(error)}
+    for address in nodes:
+        try:
+            with closing(_connect(servers, address)) as connection:
+                if connection.info(b"server").get("config_file") == "":
+                    failures[_name(address)] = NO_FILE
+                elif is_error(reply := connection.call(b"CONFIG", b"REWRITE")):
+                    raise reply
+        except _FAILURES as error:
+            failures[_name(address)] = str(error)
+    return failures
+
+
+def counts_replicas(servers: SourceServers) -> bool:
+    """Return whether a master demands replicas for its writes, and would take a follower for one."""
+    return any(
+        0 < int(each.setting(REPLICAS) or 0) < BLOCKING
+        and each.setting(MAX_LAG) != b"0"
+        and "master_host" not in each.info(b"replication")
+        for each in map(servers.connection, servers.masters)
+    )
 
 
 def is_blocked(connection: BulkConnection) -> bool:

@@ -48,7 +48,7 @@ class Ending:
     are_writers_stopped: bool = False
     max_lag_s: float | None = None
     is_forced: bool = False
-    """Whether a cutover goes ahead although something is known not to arrive."""
+    """Whether the request goes ahead although something is known not to arrive."""
     stage: Stage = "waiting"
     error: str = ""
     """Why the request failed. The follower then keeps running."""
@@ -62,7 +62,7 @@ class Ending:
 
     @property
     def blocks_writes(self) -> bool:
-        """Whether the follower has to block the source's writes."""
+        """Whether the request fails unless the source's writes are blocked."""
         return not (self.is_promotion or self.are_writers_stopped)
 
     def enter(self, stage: Stage) -> bool:

@@ -48,7 +48,7 @@ class ScanSource:
             self._store = ScratchStore(directory, encrypted=True)
             cleanup.callback(self._store.close)
             self._sink = ScratchSink(self._store)
-            self._scanner = SourceScanner(servers, self._sink, target.wants)
+            self._scanner = SourceScanner(servers, self._sink, target.wants, target.report_loss)
             cleanup.callback(self._scanner.close)
             self._cleanup = cleanup.pop_all()
         self._scan: Iterator[int] | None = None

@@ -16,7 +16,7 @@ from comity.ops.hosts.rendering import environment_value, template, unit_path, w
 from comity.parsing.addresses import join_address
 from comity.security.passwords import argon2_hash
 from comity.server.pki_dir import PkiDirectory
-from comity.server.tls import CA_CERTIFICATE_FILE
+from comity.server.tls import CA_CERTIFICATE_FILE, REVOCATION_LIST_FILE
 from comity.system.files import hand_over, make_directory, replace_file
 
 FOLDER, USER = "backup", "backup"
@@ -118,6 +118,8 @@ def write_backup_folder(
         unit = unit.replace("\nStateDirectory=", f"\nReadWritePaths={unit_path(archive)}\nStateDirectory=")
     create_secret(folder / "backup.key")
     replace_file(folder / CA_CERTIFICATE_FILE, pki.authority.certificate)
+    if (pki.path / REVOCATION_LIST_FILE).exists():
+        replace_file(folder / REVOCATION_LIST_FILE, (pki.path / REVOCATION_LIST_FILE).read_bytes())
     replace_file(folder / "comity-backup.service", unit.encode())
     write_installer(folder, BACKUP_SERVICE, "backup", archive=archive)
     file = folder / "backup.env"  # Last, so that only a complete folder has the new revision.

@@ -27,6 +27,56 @@ put_once() {
     cmp -s "$1" "$2" || say "kept $2, which differs from this folder's $1"
 }
 
+# Only the TPM protects a key: systemd's other key lies on the disk. A PCR of the boot process would lock the node
+# out after an update of the firmware, and systemd 252 cannot decrypt without any. PCR 16 is unused.
+seal() { systemd-creds encrypt --with-key=tpm2 --tpm2-pcrs=16 --name=comity - - 2>/dev/null; }
+unseal() { systemctl start "unseal-$service.service" 2>/dev/null || true; }
+
+# At boot, and before each start of the service, each NAME.cred in its secrets becomes $keys/NAME in memory.
+install_unseal_unit() {
+    cat >"$draft" <<UNIT
+[Unit]
+Description=keys of $service, from the TPM
+After=tpm2.target
+Before=$service.service
+StartLimitIntervalSec=0
+
+[Service]
+Type=oneshot
+UMask=0077
+ExecStart=/bin/sh -c 'install -d -m 755 $keys; status=0; for each in $secrets/*.cred; do \\
+    key=$keys/\$\$(basename "\$\$each" .cred); [ -e "\$\$each" ] && [ ! -e "\$\$key" ] || continue; \\
+    systemd-creds decrypt --name=comity "\$\$each" - >"\$\$key.new" && chown $service "\$\$key.new" && \\
+    mv "\$\$key.new" "\$\$key" || status=1; done; exit \$\$status'
+
+[Install]
+WantedBy=multi-user.target $service.service
+UNIT
+    put "$draft" "${unit%/*}/unseal-$service.service" root 644
+    systemctl daemon-reload
+    systemctl enable --quiet "unseal-$service.service"
+    unseal
+}
+
+# put_key SOURCE NAME is put_once for an encryption key. With a TPM, the file is a link to the key in memory.
+# The link is made only once the key has come back, and a key that the TPM has lost is sealed again.
+put_key() {
+    if [ ! -e "$secrets/$2" ] && [ -n "$has_tpm" ] && seal <"$1" >"$draft"; then
+        if [ -L "$secrets/$2" ] && [ -e "$secrets/$2.cred" ]; then
+            mv --backup=numbered -T "$secrets/$2.cred" "$secrets/$2.cred.old"
+        fi
+        put "$draft" "$secrets/$2.cred" root
+        rm -f "$keys/$2"
+        unseal
+        if cmp -s "$1" "$keys/$2"; then ln -sfT "$keys/$2" "$secrets/$2"; else rm "$secrets/$2.cred"; fi
+        sync "$secrets"
+    fi
+    if [ -L "$secrets/$2" ] && [ ! -e "$secrets/$2" ]; then
+        fail "$secrets/$2 leads to no key; repair the TPM, or delete that link to store the key in clear text"
+    fi
+    put_once "$1" "$secrets/$2"
+}
+
 # For a file that the service reads only at its start. Stopping first lets a repeat finish an interrupted run.
 put_stopped() {
     if [ -e "$unit" ] && ! cmp -s "$1" "$2"; then systemctl stop "$service"; fi
@@ -171,19 +221,31 @@ install_settings() {
 # From now on, the node forms no new cluster in an empty data directory.
 expect_data() { put /dev/null "$secrets/expect-data"; }
 
+# put_certificate DIRECTORY OWNER. A server uses the pending certificate if that matches its key, so it has a valid
+# pair after every step.
+put_certificate() {
+    put node.crt "$1/node.crt.pending" "$2"
+    put node.key "$1/node.key" "$2"
+    put node.crt "$1/node.crt" "$2"
+    rm "$1/node.crt.pending"
+}
+
+# An etcd front beside the node presents the same certificate, but cannot read the node's other secrets.
+equip_front() {
+    [ -d "/etc/$service-etcd" ] && getent passwd "$service-etcd" >/dev/null || return 0
+    for name in ca.crt revoked.crl; do [ ! -e $name ] || put $name "/etc/$service-etcd/$name" "$service-etcd"; done
+    put_certificate "/etc/$service-etcd" "$service-etcd"
+}
+
 install_node() {
     # Settings that do not name the first master key have retired it.
-    if [ ! -e "$settings" ] || grep -q '^[^#]*master\.key' "$settings"; then put_once $master_key "$secrets/master.key"; fi
+    if [ ! -e "$settings" ] || grep -q '^[^#]*master\.key' "$settings"; then put_key $master_key master.key; fi
     for name in cluster.key users.acl; do put_once $name "$secrets/$name"; done
     install_settings
-    if [ -e revoked.crl ]; then put revoked.crl "$secrets/revoked.crl"; fi
     if [ -e expect-backup ]; then put expect-backup "$secrets/expect-backup"; fi
     is_empty "$data/wal" || expect_data
-    # A node uses the pending certificate if that matches its key, so it has a valid pair after every step.
-    put node.crt "$secrets/node.crt.pending"
-    put node.key "$secrets/node.key"
-    put node.crt "$secrets/node.crt"
-    rm "$secrets/node.crt.pending"
+    equip_front # First, because comity deploy judges by the node's files whether to repeat this.
+    put_certificate "$secrets" "$service"
     if [ -n "$token" ]; then
         say "COMITY_JOIN_TOKEN=$token" >"$draft"
         put_stopped "$draft" "/run/$service-join.env"
@@ -193,7 +255,7 @@ install_node() {
 }
 
 install_backup() {
-    put_once backup.key "$secrets/backup.key"
+    put_key backup.key backup.key
     put_stopped backup.env "$secrets/backup.env"
     sed -n "s/^BACKUP_URL=/the backup's target is /p" backup.env
 }
@@ -225,12 +287,12 @@ require_active() {
     fail "$service is installed, but has exited; see journalctl -u $service"
 }
 
-token='' no_start='' destination=''
+token='' is_shown='' no_start='' destination=''
 while [ $# -gt 0 ]; do
     case $1 in
         --join-token)
             token=${2-}
-            if [ "$token" = - ]; then read -r token || true; fi
+            if [ "$token" = - ]; then read -r token || true; else is_shown=1; fi
             case $token in '' | *[!0-9a-f.]*) fail "--join-token needs the token from comity member add" ;; esac
             shift ;;
         --no-start) no_start=$1 ;;
@@ -240,6 +302,10 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
+# Start again without the token among the arguments.
+[ -z "$is_shown" ] || exec sh "$0" --join-token - $no_start ${destination:+"$destination"} <<EOF
+$token
+EOF
 
 CDPATH='' cd -- "$(dirname -- "$0")"
 if [ "$id" = backup ]; then
@@ -270,9 +336,15 @@ trap 'rm -f "$draft"' EXIT
 say "$id" >"$draft"
 put_stopped "$draft" "$secrets/installed-id"
 put ca.crt "$secrets/ca.crt"
+keys=/run/$service-keys has_tpm=''
+if say test | seal >/dev/null; then
+    has_tpm=yes
+    install_unseal_unit
+fi
 "install_$role"
 sed "s|^ExecStart=/opt/comity/bin/comity|ExecStart=$program|" "$service.service" >"$draft"
 put "$draft" "$unit" root 644
+if [ -e revoked.crl ]; then put revoked.crl "$secrets/revoked.crl"; fi
 systemctl daemon-reload
 if [ "$program" = /opt/comity/bin/comity ]; then ln -sT "$program" /usr/local/bin/comity 2>/dev/null || true; fi
 if [ -n "$no_start" ]; then

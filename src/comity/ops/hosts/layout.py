@@ -1,4 +1,4 @@
-"""Where the installers put the nodes and the backup on a host."""
+"""Where the installers put the nodes, the backup and the etcd front on a host."""
 
 from __future__ import annotations
 
@@ -41,6 +41,9 @@ NODE_SERVICE = Service("comity", "/etc/comity-secrets", "/etc/comity.toml")
 BACKUP_SERVICE = Service("comity-backup", "/etc/comity-backup")
 BACKUP_OPTIONS_FILE = "/etc/comity-backup.env"
 """The operator's environment variables for the backup, such as a bucket's credentials."""
+FRONT_SERVICE = Service("comity-etcd", "/etc/comity-etcd")
+"""The etcd front. It starts and stops with `NODE_SERVICE`, whose installer gives it the certificates."""
+ETCD_PORT = 2379
 CLUSTER_PORT = 6679
 MAX_NODES_PER_HOST = 32
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
 from typing import Any
 
+from comity.keyspaces import spared
 from comity.observe.status import decode_status
 from comity.ops.errors import CommandError
 from comity.ops.keyspace_creation import create_keyspace
@@ -15,11 +15,10 @@ from comity.ops.transfer.servers import Address, parse_address
 from comity.ops.transfer.target import Target
 from comity.store.leaderless.scan import keyspace_of_pattern
 
-LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")
 DATABASE_PREFIX = b":db"
 """The keyspace of a database other than 0 is named by this prefix and the database's number."""
 RELEASED_PROBE_KEY = re.compile(rb"([^:]+:)?comity-watch-[0-9a-f]{11}-[0-9]+-[0-3]")
-"""The keys of the consistency probe of earlier releases, which SCAN lists like any other."""
+"""Keys that the consistency probe of an earlier release has left, which SCAN lists like any other."""
 
 
 def create_keyspaces(source: BulkConnection, target: Target) -> None:
@@ -43,7 +42,7 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
             words += ["PARTITION", partition]
             words += ["SHARDS", str(len(info["shards"]))] if partition == "hash" else []
         try:
-            create_keyspace(send, wanted.decode(), *words)
+            create_keyspace(send, wanted.decode(), *words, mark=info.get("spared_from", spared.ALL))
         except CommandError as error:
             target.limits.close_keyspace(wanted, f"create its keyspace on the destination first: {error}")
         else:
@@ -58,35 +57,21 @@ def existing_databases(keyspaces: Any) -> set[int]:
 
 
 def keyspace_scans(
-    source: BulkConnection,
-    entry: Address,
-    database: int,
-    match: bytes,
-    incomplete: Callable[[bytes, str], None],
+    source: BulkConnection, entry: Address, database: int, match: bytes
 ) -> list[tuple[Address, bytes]]:
     """Return the nodes and patterns to scan, in addition to `match` on the `entry` node.
 
-    A node lists only its own keys of a `gossip` keyspace. In earlier releases that holds for all leaderless
-    modes, and a pattern that names no keyspace covers only `default`. `incomplete` gets what cannot be
-    listed, and why.
+    A node lists only its own keys of a `gossip` keyspace.
     """
-    status = decode_status(_call(source, b"COMITY.STATUS"))
-    is_current = status.databases is not None
-    addresses = status.member_addresses.values()
+    addresses = decode_status(_call(source, b"COMITY.STATUS")).addresses.values()
     nodes = [parse_address(node.redis, entry[0]) for node in addresses if node.redis]
     scans = []
     for name, mode, _, _ in _call(source, b"KEYSPACE", b"LIST"):
         is_named = name != b"default" and not name.startswith(DATABASE_PREFIX)
         if _database_of(name) != database or (is_named and keyspace_of_pattern(match) not in (None, name)):
             continue
-        pattern = name + b":*" if is_named else match
-        if mode in LEADERLESS_MODES and not addresses:
-            reason = "this release lists only one node's keys, so some may be missing; upgrade the source"
-            incomplete(b"keyspace " + name, reason)
-        if len(nodes) > 1 and (mode == b"gossip" or (mode in LEADERLESS_MODES and not is_current)):
-            scans += [(node, pattern) for node in nodes]
-        elif is_named and not is_current:
-            scans.append((entry, pattern))
+        if len(nodes) > 1 and mode == b"gossip":
+            scans += [(node, name + b":*" if is_named else match) for node in nodes]
     return scans
 
 

@@ -22,7 +22,7 @@ _WORD = re.compile(rb'"((?:\\.|[^"\\])*)"|(\S+)')
 """Matches a word of a manifest, either in double quotes or plain."""
 
 
-def read_chunks(path: Path, advance: Callable[[int], None] = lambda _: None) -> Generator[bytes, None, None]:
+def read_chunks(path: Path, advance: Callable[[int], None] = lambda _: None) -> Generator[bytes]:
     """Yield a file's content, decompressed if it is gzipped. `advance` gets the number of bytes read."""
     with path.open("rb") as stored:
         opened = gzip.GzipFile(fileobj=stored) if stored.peek(2)[:2] == GZIP_MAGIC else stored

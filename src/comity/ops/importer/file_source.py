@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,7 +18,8 @@ from comity.ops.importer.aof.parsing import COMMAND_STARTS, IncompleteTailError,
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.file_set import files_of, read_chunks
-from comity.ops.importer.rdb_values import write_entries
+from comity.ops.importer.guard import Guard
+from comity.ops.importer.rdb_values import Sink, write_entries
 from comity.ops.transfer.target import Target
 from comity.store.engines.layout import EXPIRES_MS
 from comity.store.errors import StoreError
@@ -25,7 +27,7 @@ from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile, ReportLoss, starts_rdb
 
 
-def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> None:
+def import_file(path: Path, target: Target, advance: Callable[[int], None], guard: Guard) -> None:
     """Import the data that a server would load from `path`. Raise `FormatError` or `OSError`.
 
     `advance` is called with the number of bytes read since its last call.
@@ -37,9 +39,9 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
     has_commands = [_verify(file, path, report_loss) for file in files]
     used = [file for file in files if file.stat().st_size]
     if len(used) == 1 and not any(has_commands):
-        with _reading(used[0], path, advance) as reader:
-            if reader.peek(1):
-                write_entries(RdbFile(reader), target, _now_ms())
+        guard.check(partial(_copy_rdb, used[0], path))
+        guard.record.begin()
+        _copy_rdb(used[0], path, target, advance)
         return
     try:
         with (
@@ -50,10 +52,18 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
             for file in used:
                 with _reading(file, path, advance) as reader:
                     _replay(reader, replay, report_loss, file.name if file == used[-1] else "")
+            guard.check(lambda comparison: store.copy_to(comparison, _now_ms()))
+            guard.record.begin()
             store.copy_to(target, _now_ms())
             _report_doubts(store, report_loss)
     except StoreError as error:
         raise OSError(f"cannot replay the AOF in a temporary directory (see TMPDIR): {error}") from error
+
+
+def _copy_rdb(file: Path, source: Path, sink: Sink, advance: Callable[[int], None] = lambda _: None) -> None:
+    with _reading(file, source, advance) as reader:
+        if reader.peek(1):
+            write_entries(RdbFile(reader), sink, _now_ms())
 
 
 def _report_doubts(store: ScratchStore, report_loss: ReportLoss) -> None:

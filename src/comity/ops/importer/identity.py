@@ -108,7 +108,7 @@ def _ids(call: Call) -> set[object]:
     """Return values that a server shares only with the servers that have the same data."""
     if isinstance(reply := call(b"COMITY.STATUS"), bytes):  # The run ID of comity is not random.
         status = decode_status(reply)
-        return {(status.cluster, node.peer) for node in status.member_addresses.values()}
+        return {(status.cluster, node.peer) for node in status.addresses.values()}
     sections = [call(b"INFO", section) for section in (b"server", b"replication")]
     text = b"\n".join(section for section in sections if isinstance(section, bytes))
     return set() if b"comity_version" in text else set(ID_FIELDS.findall(text))

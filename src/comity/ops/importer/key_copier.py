@@ -18,6 +18,7 @@ from comity.ops.transfer.ledger import Copied, CopyLedger
 from comity.ops.transfer.server_reader import ServerReader
 from comity.ops.transfer.servers import Address, SourceServers
 from comity.ops.transfer.target import MAX_RESTORE_BYTES
+from comity.store.rdb.files import ReportLoss
 from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader, UnsupportedValueError
 from comity.store.types.registry import TYPE_BY_NAME
 
@@ -55,6 +56,8 @@ class SourceFeatures:
     """Whether to try DUMP."""
     expire_time: bool = True
     """Whether to try PEXPIRETIME. Otherwise, expiry times are computed from PTTL."""
+    member_ttls: bool = True
+    """Whether to ask with SPTTL for the TTLs of a set's members."""
 
 
 @dataclass
@@ -69,6 +72,7 @@ class KeyCopier(ServerReader):
     database: int
     scan: int
     """The number of the latest scan of all keys."""
+    report_loss: ReportLoss
     changes: int = 0
     """The number of keys copied, rejected or deleted so far, not counting those deleted for having
     expired.
@@ -79,6 +83,8 @@ class KeyCopier(ServerReader):
     """Each existing key's expiry time in Unix milliseconds, or 0 for none."""
     _prefetched: dict[Command, Any] = field(default_factory=dict)
     """The replies that `_prefetch` has read ahead, by command."""
+    _encodings: dict[bytes, int] = field(default_factory=dict)
+    """The RDB type of each key whose DUMP payload is not portable."""
     _sizes: ValueSizes = field(init=False)
 
     def copy(self, keys: list[bytes], *, once_per_scan: bool) -> int:
@@ -124,6 +130,8 @@ class KeyCopier(ServerReader):
                 self.features.dump = self.features.dump and not is_unknown_command(dump)
                 left.append(key)
             elif not self._is_usable(dump):
+                if dump[0] not in PORTABLE_RDB_TYPES:
+                    self._encodings[key] = dump[0]
                 left.append(key)
             elif self._has_changed(key, fingerprint := xxh3_128_digest(dump)):
                 self.target.put_dump(self.database, key, self._expiry[key], dump)
@@ -138,7 +146,7 @@ class KeyCopier(ServerReader):
 
     def _copy_with_commands(self, keys: list[bytes]) -> None:
         """Copy keys by reading them with the commands of their types, instead of DUMP."""
-        strings, readers = [], {}
+        strings, readers, loss_checks = [], {}, {}
         for key, reply in zip(keys, list(self._replies([(b"TYPE", key) for key in keys])), strict=True):
             if is_error(reply):
                 self._reject(key, f"the source did not return its type: {reply}")
@@ -146,12 +154,19 @@ class KeyCopier(ServerReader):
                 self._delete(key)
             elif (data_type := _type_named(reply.decode())) and data_type.kind is None:
                 strings.append(key)
+            elif key in self._encodings and data_type and data_type.copying.has_fixed_encodings:
+                encoding = f"its encoding (RDB type {self._encodings[key]}) is unknown"
+                self._reject(key, f"{encoding}, and may hold more than members, such as their TTLs")
             elif data_type and data_type.source_reader:
                 readers[key] = data_type.source_reader
+                loss_checks[key] = data_type.copying.source_loss
             else:
                 self._reject(key, f"comity does not have the type {reply.decode()}")
         self._copy_strings(strings)
         self._prefetch(readers)
+        for key, find_loss in loss_checks.items():
+            if find_loss and (loss := find_loss(self, key)):
+                self.report_loss(self.database, key, loss)
         for key, reader in readers.items():
             try:
                 self._copy_collection(key, reader)
@@ -202,18 +217,30 @@ class KeyCopier(ServerReader):
     def _copy_collection(self, key: bytes, reader: SourceReader) -> None:
         if key in self._before:  # Read it once without writing: most keys have not changed.
             digest = xxh3_128()
-            for _ in _hashed(reader.commands(self, key), digest):
+            for _ in _hashed(self._commands(key, reader), digest):
                 pass
             if not self._has_changed(key, digest.digest()):
                 return
         # If the source fails halfway, the next pass must not take the partial value for a copy.
         self.ledger.record(self.database, key, Copied(b"", 0, self.scan))
         digest = xxh3_128()
-        commands = _hashed(reader.commands(self, key), digest)
+        commands = _hashed(self._commands(key, reader), digest)
         self.target.put_commands(self.database, key, self._expiry[key], in_hash_order(commands))
         for _ in commands:  # The target stops reading a value that it rejects.
             pass
         self._record(key, digest.digest())
+
+    def _commands(self, key: bytes, reader: SourceReader) -> Iterator[Command]:
+        """Yield the commands that create a collection. Raise `UnsupportedValueError` for a member's TTL."""
+        for command in reader.commands(self, key):
+            if command[0] == b"SADD" and self.features.member_ttls and not self.servers.is_comity:
+                ttls = self.call_if_known(
+                    (b"SPTTL", key, b"MEMBERS", b"%d" % (len(command) - 2), *command[2:])
+                )
+                self.features.member_ttls = ttls is not None
+                if any(each >= 0 for each in ttls or ()):
+                    raise UnsupportedValueError("the set's members have TTLs, which are not supported")
+            yield command
 
     def _replies(self, commands: Sequence[Command]) -> Iterator[Any]:
         return self.servers.replies(self.address, self.database, commands)

@@ -7,13 +7,14 @@ notifications only shorten the passes in between, so the result does not depend 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from functools import partial
 
 import redis
 
 from comity.ops.importer import comity_source
+from comity.ops.importer.guard import Comparison, ConflictError, Guard
 from comity.ops.importer.identity import first_selected_database, require_other_data
 from comity.ops.importer.indexes import IndexCopier, IndexExtras, source_indexes
 from comity.ops.importer.scanner import SourceScanner
@@ -31,9 +32,11 @@ RECONNECT_PAUSE_S = 0.5
 class LiveImport:
     """One import from a running source. `advance` is called with the size of each batch that was read."""
 
-    def __init__(self, servers: SourceServers, target: Target, advance: Callable[[int], None]) -> None:
-        self._servers, self._target, self._advance = servers, target, advance
-        self._scanner = SourceScanner(servers, target, self._wants)
+    def __init__(
+        self, servers: SourceServers, target: Target, advance: Callable[[int], None], guard: Guard
+    ) -> None:
+        self._servers, self._target, self._advance, self._guard = servers, target, advance, guard
+        self._scanner = SourceScanner(servers, target, self._wants, target.report_loss)
         self._libraries: set[bytes] = set()
         """The source code of the function libraries that the last scan found."""
         self._indexes = IndexCopier(target)
@@ -46,10 +49,12 @@ class LiveImport:
         servers, target, report = self._servers, self._target, self._target.report
         with closing(self._scanner):
             require_other_data(servers, target)
+            self._guard.check(self._compare, is_always_read=True)
             if servers.is_comity:
                 comity_source.create_keyspaces(servers.connection(servers.masters[0]), target)
             elif not target.dry_run:
                 self._scanner.track_changes()
+            self._guard.record.begin()
             for _ in range(1 if target.dry_run else limit):
                 changes = self._pass_with_reconnection()
                 target.flush()
@@ -58,6 +63,24 @@ class LiveImport:
                 if not changes:
                     break
             report.keys = self._scanner.ledger.count_without(each[:2] for each in report.rejections())
+
+    def _compare(self, comparison: Comparison) -> None:
+        """Give `comparison` the libraries, and the keys that the destination has too. Compare the indexes."""
+        servers, target = self._servers, self._target
+        if not comparison.is_active:
+            return
+        indexes = source_indexes(servers, lambda number: target.database_for(number) is not None)
+        if conflict := self._indexes.conflict(indexes):
+            raise ConflictError(conflict)
+        with closing(SourceScanner(servers, comparison, self._wants)) as scanner:
+            for code in scanner.read_libraries()[0]:
+                comparison.load_library(code)
+            for database, address, pattern in (
+                selected_scans(servers, target) if comparison.compares_keys else ()
+            ):
+                for keys in scanner.scan_keys(address, database, pattern):
+                    shared = [(database, key) for key in comparison.existing(database, keys)]
+                    deque(scanner.copy_named(shared), maxlen=0)
 
     def _pass_with_reconnection(self) -> int:
         """Make a pass, starting again for up to `RECONNECT_TIMEOUT_S` if the source fails. Return the number
@@ -68,7 +91,7 @@ class LiveImport:
             try:
                 # An interrupted pass may have copied changes, so the one that replaces it is not the last.
                 return max(self._pass(), deadline is not None)
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 deadline = deadline or time.monotonic() + RECONNECT_TIMEOUT_S
                 if time.monotonic() > deadline:
                     raise
@@ -137,8 +160,5 @@ def selected_scans(servers: SourceServers, target: Target) -> Iterator[tuple[int
         scans = [(master, target.match) for master in servers.masters]
         if servers.is_comity:
             entry = servers.masters[0]
-            reject = partial(target.report.reject, NO_DATABASE)
-            scans += comity_source.keyspace_scans(
-                servers.connection(entry), entry, database, target.match, reject
-            )
+            scans += comity_source.keyspace_scans(servers.connection(entry), entry, database, target.match)
         yield from ((database, address, pattern) for address, pattern in scans)

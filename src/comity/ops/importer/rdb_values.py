@@ -14,8 +14,9 @@ from comity.formats.errors import FormatError
 from comity.ops.importer.hash_order import in_hash_order
 from comity.ops.transfer.connection import Command
 from comity.ops.transfer.payloads import joined_chunks, payload_loss, spool
+from comity.store.rdb.compact_hashes import HASH
 from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
+from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.runs import SmallValue
@@ -77,7 +78,8 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
     data_type, codec = found
     if dump and data_type.copying.payload_loss and (loss := payload_loss(dump)):
         raise UnsupportedValueError(loss)
-    if dump and codec.route != "commands":
+    is_large = rdb_type == HASH and len(dump) > SMALL_VALUE_BYTES  # It was a compact hash.
+    if dump and codec.route != "commands" and not is_large:
         sink.put_dump(database, key, expires_ms, dump)
         return
     reader = Reader(dump[1:-FOOTER_BYTES]) if dump else file.reader

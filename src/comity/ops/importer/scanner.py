@@ -15,6 +15,7 @@ from comity.ops.importer.key_copier import KeyCopier, KeySink, SourceFeatures
 from comity.ops.transfer.connection import is_error, is_unknown_command
 from comity.ops.transfer.ledger import CopyLedger
 from comity.ops.transfer.servers import Address, SourceServers
+from comity.store.rdb.files import ReportLoss
 
 BATCH_KEYS = 500
 
@@ -25,8 +26,14 @@ class SourceScanner:
     The methods that copy are generators. They do one batch at a time, and yield its number of keys.
     """
 
-    def __init__(self, servers: SourceServers, sink: KeySink, wants: Callable[[int, bytes], bool]) -> None:
-        self._servers, self._sink, self._wants = servers, sink, wants
+    def __init__(
+        self,
+        servers: SourceServers,
+        sink: KeySink,
+        wants: Callable[[int, bytes], bool],
+        report_loss: ReportLoss = lambda *_: None,
+    ) -> None:
+        self._servers, self._sink, self._wants, self._report_loss = servers, sink, wants, report_loss
         self._features = SourceFeatures()
         self.ledger = CopyLedger()
         self._trackers: dict[Address, ChangeTracker] = {}
@@ -114,6 +121,13 @@ class SourceScanner:
 
     def _copy(self, address: Address, database: int, keys: list[bytes], *, once_per_scan: bool) -> None:
         copier = KeyCopier(
-            self._servers, self._features, self.ledger, self._sink, address, database, self._scan
+            self._servers,
+            self._features,
+            self.ledger,
+            self._sink,
+            address,
+            database,
+            self._scan,
+            self._report_loss,
         )
         self.changes += copier.copy(keys, once_per_scan=once_per_scan) if keys else 0

@@ -6,8 +6,8 @@ import os
 import select
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from comity.ops.processes import ServerProcess
@@ -19,10 +19,27 @@ BACKOFF_RESET_S = 60.0
 
 
 class Child(ServerProcess):
-    """A node of `comity up`. It stops when this process exits, and tracks an exponential restart backoff."""
+    """A process of `comity up`, with an exponential restart backoff.
 
-    def __init__(self, node: int, command: Sequence[str], log: Path) -> None:
-        super().__init__(f"node {node}", command, log, log_command=False, stop_with_parent=True)
+    Without a `name` it is a node, which stops when this process exits. Any other `command` must see to that.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        command: Sequence[str],
+        log: Path,
+        name: str = "",
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(
+            name or f"node {node}",
+            command,
+            log,
+            environment=environment,
+            log_command=False,
+            stop_with_parent=not name,
+        )
         self.node = node
         self.failures = 0
         """The number of exits since the backoff was last reset."""
@@ -45,6 +62,17 @@ class Child(ServerProcess):
         self.failures += 1
         self.restart_at_s = now_s + delay_s
         return delay_s
+
+    def describe_exit(self) -> str:
+        """Say how the process has ended, with its error message or the end of its log."""
+        text, lines = f"{self.name} exited with code {self.exit_code}", self.exit_reason()
+        if self.exit_code is not None and self.exit_code < 0:
+            with suppress(ValueError):
+                text += f" ({signal.Signals(-self.exit_code).name})"
+            return text
+        if len(lines) == 1:
+            return f"{text}: {lines[0]}"
+        return f"{text}; last lines of {self.log}:" + "".join(f"\n    {line}" for line in lines)
 
     @property
     def restart_due(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import sys
 import time
@@ -17,13 +18,23 @@ from comity.keyspaces.progress import MISSING
 from comity.observe.status import ConfiguredKeyspace, Status, decode_status
 from comity.ops.admin_http import ask, post_json
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
+from comity.ops.hosts.layout import ETCD_PORT
 from comity.ops.local.child import Child, Parent, interruptible_sleep
-from comity.ops.local.data_dir import PORTS, current_node_id, node_directories, register_supervisor
+from comity.ops.local.data_dir import (
+    PORTS,
+    PROBE_PASSWORD,
+    PROBE_USER,
+    current_node_id,
+    node_directories,
+    register_supervisor,
+)
+from comity.ops.local.fronts import Fronts
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
 from comity.ops.profile import has_profile
 from comity.ops.settled import POLL_S, Statuses, cancellations, decoded, refused_keyspaces, unsettled_reasons
+from comity.parsing import read_password
 from comity.parsing.addresses import host_in, join_address
 from comity.server.listener import bind_remedy
 
@@ -50,6 +61,8 @@ CLUSTER_PORT = ("cluster", 300)
 """The name of the port for Redis Cluster clients, and its offset from the Redis port."""
 SENTINEL_PORTS = (("replica", 400), ("sentinel", 500))
 """The names of the ports for Sentinel clients, and their offsets from the Redis port."""
+FRONT_PORT = ("etcd", 600)
+"""The name of an etcd front's port, and its offset. With `DEFAULT_BASE_PORT`, they begin at `ETCD_PORT`."""
 USAGE_EXIT_CODE = 2
 """The exit code of a node with invalid settings. Such a node is not restarted."""
 
@@ -75,12 +88,16 @@ class LocalCluster:
         *,
         watch: bool = False,
         sentinel_ports: bool = False,
+        etcd: bool = False,
     ) -> None:
         self._optional_ports = [
             *([CLUSTER_PORT] if clustered else ()),
             *(SENTINEL_PORTS if sentinel_ports else ()),
         ]
-        self.ports = (*PORTS, *self._optional_ports)
+        self._front_offset = ETCD_PORT - base_port if base_port == DEFAULT_BASE_PORT else FRONT_PORT[1]
+        self._has_fronts = etcd
+        self._fronts = Fronts(data, print_status, restart=restart)
+        self.ports = (*PORTS, *self._optional_ports, *([(FRONT_PORT[0], self._front_offset)] if etcd else ()))
         """The name of each port of a node, and its offset from the Redis port."""
         self.secrets = secrets
         """The PKI directory (see `server.pki_dir`), or None without TLS."""
@@ -104,6 +121,7 @@ class LocalCluster:
         self.probe_enabled = watch
         """Whether to run `comity probe` against the cluster."""
         self.probe: ServerProcess | None = None
+        self._probe_login: Login | None = None
 
     @property
     def stopping(self) -> bool:
@@ -148,9 +166,12 @@ class LocalCluster:
             if not self._wait_ready():
                 return 0 if self.stopping else 1
             self._update_addresses()
-            self._print_ready(_report_keyspaces(self._wait_settled()))
-            if self.probe_enabled:
-                self._start_probe()
+            keyspaces = _report_keyspaces(self._wait_settled())
+            self._update_fronts()
+            if not self._fronts.wait_ready(READY_TIMEOUT_S, lambda: self.stopping):
+                return 0 if self.stopping else 1
+            self._print_ready(keyspaces)
+            self._update_probe()
             return self._supervise(stack.enter_context(interruptible_sleep()))
 
     def _start(self, node: int) -> None:
@@ -346,6 +367,7 @@ class LocalCluster:
         if keyspaces:
             description += " keyspaces=" + ",".join(f"{name}={kind}" for name, kind in keyspaces.items())
         self._print_login(nodes[0])  # Print this first, because --detach shows nothing after 'ready'.
+        self._print_endpoints(nodes)
         _print(f"ready {description} data={self.data}", sys.stdout)
 
     def _print_login(self, node: int) -> None:
@@ -373,12 +395,46 @@ class LocalCluster:
             f"COMITY_URL='rediss://{login.user}:{login.password}@{address}'"
         )
 
+    def _print_endpoints(self, nodes: Sequence[int]) -> None:
+        """Print how to connect to the etcd fronts."""
+        if not self._has_fronts:
+            return
+        scheme, login = "https" if self.secrets else "http", current()
+        words = [
+            "--endpoints",
+            ",".join(f"{scheme}://{self.address(at, self._front_offset)}" for at in nodes),
+        ]
+        if self.secrets:
+            words += ["--cacert", login.ca, "--user", f"{login.user}:{login.password}"]
+        print_status(f"for etcd's API: {shlex.join(['etcdctl', *words])}")
+
     # -- supervision
 
-    def _start_probe(self) -> None:
-        """Start `comity probe` in a child process that stops with this one."""
-        urls = ",".join(self.address(node) for node in self.children)
+    def _update_fronts(self) -> None:
+        """Run a front beside each node, and none beside one that was removed."""
+
+        def options(node: int) -> list[str]:
+            words = ["--listen", self.address(node, self._front_offset), "--name", f"node-{node}"]
+            if self.secrets is not None:
+                words += ["--secrets", str(self.secrets / f"node-{self.node_ids[node]}")]
+            return [*words, "--insecure"] if "--insecure" in self.serve_options else words
+
+        def addresses(node: int) -> str:
+            return ",".join(map(self.address, dict.fromkeys((node, *self.node_ids))))
+
+        if self._has_fronts:
+            self._fronts.run_only({node: options(node) for node in self.children}, addresses)
+
+    def _update_probe(self) -> None:
+        """Start `comity probe` in a child that stops with this process, and again if its login changes."""
         login = current()
+        with suppress(OSError, ValueError):
+            login = login._replace(user=PROBE_USER, password=read_password(self.data / PROBE_PASSWORD))
+        if not self.probe_enabled or login == self._probe_login:
+            return
+        self._stop_probe()
+        self._probe_login = login
+        urls = ",".join(self.address(node) for node in self.children)
         environment = {"COMITY_URL": login.url(urls)}
         if login.ca:
             environment["COMITY_CA"] = login.ca
@@ -397,7 +453,10 @@ class LocalCluster:
             if exited or time.monotonic() > next_scan_s:
                 next_scan_s = time.monotonic() + REPLACEMENT_CHECK_S
                 self._start_replacements()
+                self._update_probe()
+                self._update_fronts()
             self._poll_children()
+            self._fronts.poll()
             if time.monotonic() > next_check_s:
                 next_check_s = time.monotonic() + MEMBERSHIP_CHECK_S
                 self._stop_removed_nodes()
@@ -445,15 +504,7 @@ class LocalCluster:
         return self.restart and child.exit_code != USAGE_EXIT_CODE
 
     def _report_exit(self, child: Child, pause_s: float | None) -> None:
-        exit_reason = child.exit_reason()
-        reason = f"node {child.node} exited with code {child.exit_code}"
-        if child.exit_code is not None and child.exit_code < 0:
-            with suppress(ValueError):
-                reason += f" ({signal.Signals(-child.exit_code).name})"
-        elif len(exit_reason) == 1:
-            reason += f": {exit_reason[0]}"
-        else:
-            reason += f"; last lines of {child.log}:" + "".join(f"\n    {line}" for line in exit_reason)
+        reason = child.describe_exit()
         if self.reported_exits.get(child.node) != reason:
             self.reported_exits[child.node] = reason
             print_status(
@@ -462,10 +513,14 @@ class LocalCluster:
 
     # -- shutdown
 
-    def _stop(self) -> None:
+    def _stop_probe(self) -> None:
         if self.probe is not None:
             self.probe.terminate()
             self.probe.wait_or_kill(PROBE_STOP_TIMEOUT_S)
+
+    def _stop(self) -> None:
+        self._stop_probe()
+        self._fronts.stop()
         self._stop_children(list(self.children.values()))
 
     def _stop_children(self, children: list[Child]) -> None:
@@ -478,7 +533,7 @@ class LocalCluster:
 
 
 def _has_other_addresses(status: Status, node: int, addresses: dict[str, str]) -> bool:
-    known = status.member_addresses.get(node)
+    known = status.addresses.get(node)
     return known is not None and not addresses.items() <= msgspec.to_builtins(known).items()
 
 

@@ -4,6 +4,9 @@ DATA/node-N/    the data of the node with configured ID N, which also determines
 DATA/up.lock    the process ID of `comity up`, which keeps the file open
 DATA/up.url     the nodes' latest Redis addresses, starting with the base port
 DATA/up.log     the output of `comity up --detach`
+DATA/up.probe   the password of the probe's user, once `comity user add` has closed `default`
+DATA/up.front   the same for the etcd fronts
+DATA/before-*/  the nodes' directories from before this version raised their format
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ from comity.server.replacement import read_replacement
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 """The names of the lock file, the file with the cluster's URL, and the log file."""
+PROBE_USER, PROBE_PASSWORD = "comity-probe", "up.probe"
+FRONT_USER, FRONT_PASSWORD = "etcd-front", "up.front"
 DISK_KEY_FILE = "secrets/disk.key"
 """The key for encryption at rest of a cluster that was created with --secure."""
 PORTS = (("Redis", 0), ("peer", 100), ("admin", 200))
@@ -93,7 +98,7 @@ def url_and_ca_of(data: Path) -> tuple[str, str]:
         from comity.server import pki_dir, tls
 
         password = read_password(data / "secrets" / pki_dir.ADMIN_PASSWORD_FILE)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "", ""
     ca = (data / "secrets" / tls.CA_CERTIFICATE_FILE).absolute()  # A client reads it for each connection.
     return Login(True, pki_dir.ADMIN, password).url(url.removeprefix("rediss://")), str(ca)

@@ -39,10 +39,10 @@ class ActivityMonitor:
 def _summary(member: NodeStatus) -> object:
     """Return the parts of a status that the probe's own operations do not change.
 
-    Return None if the node is unhealthy, or runs an earlier release that does not report its commands.
+    Return None if the node is unhealthy.
     """
     status = member.status
-    if status is None or status.commands is None or not (status.ready and all(status.links.values())):
+    if status is None or not (status.ready and all(status.links.values())):
         return None
     leaders = {name: (group.leader, group.term) for name, group in member.keyspaces.items()}
     return member.node, status.incarnation, status.commands, status.known_catalogue.version, leaders

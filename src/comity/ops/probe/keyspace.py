@@ -47,8 +47,6 @@ VIOLATION_RETENTION_S = 3600
 CHECK_LIMIT_NS = 5_000_000_000
 """The time limit for checking one history."""
 MAX_LATENCY_SAMPLES = 1000
-FLUSH_COMMANDS = ("flushall", "flushdb", "swapdb")
-"""The commands that can remove the probe's keys, as INFO names them."""
 
 
 class KeyspaceProbe:
@@ -109,7 +107,7 @@ class KeyspaceProbe:
         self._history_number += 1
         stems = [f"{self._prefix}-{self._history_number}-{number}" for number in range(KEYS_PER_HISTORY)]
         self._old_keys, self._keys = self._keys, [make_probe_key(stem.encode()).decode() for stem in stems]
-        self._recorder = Recorder()
+        self._recorder = Recorder(clock_ns=time.monotonic_ns)
         self._history_operations = 0
         self._began_s = time.monotonic()
         self._removals_at_start: dict[int, int] = {}
@@ -209,7 +207,7 @@ class KeyspaceProbe:
         recorder = self._recorder
         process = recorder.process_of(session.client)
         began_s = time.monotonic()
-        recorder.invoke(process, f, key, value, time_ns=time.monotonic_ns())
+        recorder.invoke(process, f, key, value)
         try:
             if value is None:
                 result = session.execute("GET", key)
@@ -218,12 +216,12 @@ class KeyspaceProbe:
                 result = value
         except (DefiniteFailureError, IndeterminateError) as error:
             end = recorder.fail if isinstance(error, DefiniteFailureError) else recorder.info
-            end(process, time_ns=time.monotonic_ns())
+            end(process)
             self.last_error = f"node {session.node}: {error}"
             with self._count_lock:
                 self.failures += 1
             return None
-        recorder.ok(process, result, time_ns=time.monotonic_ns())
+        recorder.ok(process, result)
         self._latencies.append(time.monotonic() - began_s)
         return (result,)
 
@@ -244,19 +242,14 @@ class KeyspaceProbe:
         return self._past_outages_s + (time.monotonic() - since_s if since_s else 0.0)
 
     def _query_removal_counts(self) -> dict[int, int]:
-        """Return for each responding node a number that changes when the probe's keys may have been removed.
-
-        It is `flush_events` from INFO. Older releases lack that and may also evict the probe's keys, so for
-        them it is the number of flush commands and evictions.
-        """
+        """Return each responding node's `flush_events`, which change when keys may have been removed."""
         found = {}
         for session in self._sessions:
             try:
                 info = session.execute("INFO", "everything")
-            except (DefiniteFailureError, IndeterminateError):
+            except DefiniteFailureError, IndeterminateError:
                 continue
-            flushes = sum(int(info.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in FLUSH_COMMANDS)
-            found[session.node] = int(info.get("flush_events", flushes + int(info.get("evicted_keys", 0))))
+            found[session.node] = int(info["flush_events"])
         return found
 
     # -- checking
@@ -269,7 +262,8 @@ class KeyspaceProbe:
         """
         history = self._recorder.history()
         models = MODELS_BY_READ_LEVEL.get(self.level, (self.level,))
-        analysis = analyse(history, "register", models=models, limits=Limits(time_ns=CHECK_LIMIT_NS))
+        limits = Limits(time_ns=CHECK_LIMIT_NS)
+        analysis = analyse(history, "register", models=models, limits=limits, convergence=False)
         broken = Status.VIOLATION in analysis.models.values()
         if broken and self._query_removal_counts().items() - self._removals_at_start.items():
             self._start_history()  # A flush or eviction may have removed the keys, which is not a violation.

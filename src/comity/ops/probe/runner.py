@@ -171,7 +171,7 @@ class ProbeRunner:
         for before, session in zip(self._members, self.nodes, strict=True):
             try:
                 status = json.loads(session.execute("COMITY.STATUS"))
-            except (DefiniteFailureError, IndeterminateError):
+            except DefiniteFailureError, IndeterminateError:
                 return []
             member = NodeStatus(before.node, before.redis, status)
             known = member.addresses == before.addresses and len(member.addresses) == len(self.nodes)
@@ -187,7 +187,7 @@ class ProbeRunner:
         for session in self.nodes:
             try:
                 rows = session.execute("KEYSPACE", "LIST")
-            except (DefiniteFailureError, IndeterminateError):
+            except DefiniteFailureError, IndeterminateError:
                 continue
             return {
                 name: level
@@ -209,5 +209,5 @@ class ProbeRunner:
         for session in self.nodes:
             try:
                 session.execute("COMITY.VERDICT", verdict)
-            except (DefiniteFailureError, IndeterminateError):
+            except DefiniteFailureError, IndeterminateError:
                 continue  # The other nodes may still receive the verdict.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from inspect import signature
 from typing import Any
 
 import redis
@@ -11,10 +10,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from comity.checkers import Outcome
+from comity.client.adapter import without_client_info
 from comity.node.clients.probe_traffic import PROBE_NAME
 from comity.ops.login import current
 from comity.ops.outcomes import connection_usable, outcome_of
-from comity.ops.server_identity import identity_check
 
 SESSION_COMMAND = "COMITY.SESSION"
 TIMEOUT_S = 1.0
@@ -39,11 +38,7 @@ def connect_as_probe(address: str, timeout_s: float, database: int = 0) -> Any:
     """
     host, _, port = address.rpartition(":")
     login = current()
-    options = login._replace(password="").for_redis | identity_check(login)
-    if "driver_info" in signature(redis.Redis).parameters:
-        options["driver_info"] = None
-    else:  # Older versions of redis-py send CLIENT SETINFO unless these are None.
-        options |= {"lib_name": None, "lib_version": None}
+    options = login._replace(password="").for_redis | without_client_info()
     client: Any = redis.Redis(
         host=host.strip("[]"),
         port=int(port),

@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 
 from comity.formats.keyspace_names import keyspace_of_group
-from comity.keyspaces.options import guarantees_of, is_chartered, one_replica_suffices
+from comity.keyspaces.options import guarantees_of, is_chartered
+from comity.keyspaces.survival import shortage
 from comity.observe.status import Status
 from comity.ops.keyspace_status import KeyspaceStatus
 from comity.ops.node_status import NodeStatus, leader_among
@@ -76,20 +77,13 @@ class ClusterState:
                 continue
             protocol, keyspace = PROTOCOLS.get(replication, RAFT), keyspace_of_group(name)
             chosen = options[keyspace] if current.get(keyspace) == protocol.name else {}
-            promise = guarantees_of(protocol, chosen, len(nodes))
-            copies = (promise.holders if promise is not None else 0) or len(nodes)
             absent = [
                 node
                 for node in nodes
                 if node in leaving or not (node in returning or self._holds(node, name))
             ]
-            if promise is not None and len(absent) < promise.write_quorum and 2 * len(absent) < len(nodes):
-                continue  # Every acknowledged write keeps a copy, and the group keeps its majority.
-            if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:
-                yield (
-                    f"keyspace {name!r} stores each key on {copies} of the nodes {_format_nodes(nodes)}, and "
-                    f"too few remain without {_format_nodes(absent)}"
-                )
+            if text := shortage(name, protocol, chosen, nodes, absent):
+                yield text
 
     def warnings(self, *, is_lost: bool = True) -> Iterator[str]:
         """Yield a warning for each keyspace that a rebuild may not fully repair. Without `is_lost`, the old
@@ -121,7 +115,7 @@ class ClusterState:
         """
         deleted = {each.name for each in self.keyspaces if each.migration.get("to") == "nothing"}
         # A replica that has moved away learns of no further changes, but the proxy beside it does.
-        proxies = (self.leader.status or Status()).elsewhere or {}
+        proxies = (self.leader.status or Status()).elsewhere
         for name, group in (self.leader.keyspaces | proxies).items():
             if (
                 not is_chartered(PROTOCOLS.get(group.protocol, RAFT))
@@ -194,7 +188,3 @@ class ClusterState:
             if view.get("outgoing") or any(node not in members or self.is_healthy(node) for node in coming):
                 names.add(each.name)
         return sorted(names)
-
-
-def _format_nodes(nodes: Collection[int]) -> str:
-    return ", ".join(map(str, sorted(nodes)))

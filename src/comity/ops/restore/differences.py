@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, compress, islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import redis
 
@@ -20,8 +20,6 @@ from comity.store.values.field_ttl import has_expired
 COMPARED_KEYS = 200
 """The number of keys whose live values are fetched together."""
 
-Item = TypeVar("Item")
-
 
 class Difference(NamedTuple):
     """A key that differs between the image and the cluster."""
@@ -33,7 +31,7 @@ class Difference(NamedTuple):
     """Whether the cluster has a value that a restore would destroy."""
 
 
-def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
+def _batches[Item](items: Iterable[Item]) -> Iterator[list[Item]]:
     rest = iter(items)
     while batch := list(islice(rest, COMPARED_KEYS)):
         yield batch

@@ -6,10 +6,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from comity.formats import phrases
 from comity.keyspaces.catalogue import DestructiveEvent
 from comity.keyspaces.destructive_events import affected_text
-from comity.ops.errors import CommandError
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import is_error
 from comity.ops.transfer.target import Target
@@ -20,19 +18,10 @@ JUST_BEFORE_MS = 60_000
 
 def recorded_events(url: str, target: Target | None = None) -> list[DestructiveEvent]:
     """Return the cluster's destructive commands, oldest first. With `target`, ask on its connection."""
-    try:
-        reply = target.call(0, b"COMITY.DESTRUCTIVE") if target else execute(url, "COMITY.DESTRUCTIVE")
-        if is_error(reply):
-            raise reply
-        return msgspec.json.decode(reply, type=list[DestructiveEvent])
-    except CommandError as error:
-        if phrases.REQUIRES_FINALIZE not in str(error):
-            raise
-        raise CommandError(
-            "events are recorded only after `comity upgrade finalize`; find the time of an earlier one in "
-            'the nodes\' logs ("destructive command"), and use `comity restore --at`',
-            error.exit_code,
-        ) from None
+    reply = target.call(0, b"COMITY.DESTRUCTIVE") if target else execute(url, "COMITY.DESTRUCTIVE")
+    if is_error(reply):
+        raise reply
+    return msgspec.json.decode(reply, type=list[DestructiveEvent])
 
 
 def earlier_flush_notes(events: Iterable[DestructiveEvent], event: DestructiveEvent) -> list[str]:

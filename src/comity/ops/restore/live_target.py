@@ -14,7 +14,13 @@ import redis
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.restore_online import covering_indexes, definition_of, restored_cells, restored_siblings
+from comity.backup.restore_online import (
+    covering_indexes,
+    definition_of,
+    mark_in,
+    restored_cells,
+    restored_siblings,
+)
 from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
 from comity.ops.backup_common import ProgressBar
@@ -25,7 +31,7 @@ from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, 
 from comity.ops.redis_connection import execute
 from comity.ops.restore.differences import differing, live_keys, require_no_rejection, write
 from comity.ops.restore.events import interference_text, recorded_events
-from comity.ops.restore.siblings import restore_siblings
+from comity.ops.restore.siblings import restore_siblings, sibling_gap
 from comity.ops.transfer.destination import members_url, open_cluster
 from comity.ops.transfer.payloads import small_value
 from comity.ops.transfer.pins import TargetReplacedError
@@ -45,6 +51,8 @@ class LiveTarget:
     url: str
     name: str
     database: int
+    drops_siblings: bool = False
+    """Whether the operator accepts that keys keep only the newest of their concurrent values."""
 
     def check_empty(self) -> None:
         """Raise `BackupError` if the target is invalid, or if a restore could overwrite a key in it."""
@@ -93,8 +101,10 @@ class LiveTarget:
             existing = keyspaces_by_database(query_members(self.url))
             target = existing.get(self.database, database_keyspace(self.database))
         if self.name or not self._has_keyspace(target):
-            create_keyspace(partial(execute, self.url), target, *definition_of(image, keyspace))
+            definition, mark = definition_of(image, keyspace), mark_in(image, keyspace)
+            create_keyspace(partial(execute, self.url), target, *definition, mark=mark)
         else:
+            self._check_keeps_siblings(target, image, keyspace)
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
             if not await_keyspace(members_url(self.url), target):
@@ -102,7 +112,10 @@ class LiveTarget:
             cluster.read_keyspaces()
             watch = partial(self._require_no_event, cluster, target, last_event)
             count = self._copy(cluster, image, keyspace, bar, watch)
-            notes += restore_siblings(cluster, restored_siblings(image, keyspace, self.name))
+            dropped = restore_siblings(cluster, restored_siblings(image, keyspace, self.name))
+            if dropped and not self.drops_siblings:
+                raise BackupError(f"{dropped[0]}, which --drop-siblings accepts")
+            notes += dropped
             notes += self._copy_indexes(cluster, image, keyspace)
             watch()
             return {target: count}, notes
@@ -115,10 +128,18 @@ class LiveTarget:
         undo = f"KEYSPACE DROP {self.name} DELETE" if self.name else "FLUSHDB in it"
         raise CommandError(f"{what} was only partly restored: {reason}; run {undo} and try again", exit_code)
 
+    def _check_keeps_siblings(self, target: str, image: Image, keyspace: str) -> None:
+        """Raise `BackupError` if the existing keyspace `target` has a mode without the source's siblings."""
+        siblings = {} if self.drops_siblings else restored_siblings(image, keyspace, self.name)
+        if gap := sibling_gap(self.url, target, siblings):
+            raise BackupError(
+                f"nothing was restored into database {self.database}: {gap}, or pass --drop-siblings"
+            )
+
     def _events(self, target: Target) -> list[DestructiveEvent]:
         try:
             return recorded_events(self.url, target)
-        except redis.ResponseError:  # An older cluster records none, and a user may not be allowed to ask.
+        except redis.ResponseError:  # A user may not be allowed to ask.
             return []
 
     def _require_no_event(self, target: Target, keyspace: str, last_event: int) -> None:

@@ -7,7 +7,11 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from comity.backup.errors import BackupError
+from comity.backup.image import Image
+from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.replica import Member
 from comity.server.config import ServerConfig
 from comity.server.disk.datadir import SCRATCH_PREFIX, lock_holder
@@ -30,6 +34,13 @@ def own_member(settings: ServerConfig) -> Member:
 def other_members(settings: ServerConfig) -> list[Member]:
     """Return the other nodes that the settings list."""
     return [each for each in settings.membership() if each.node != settings.node]
+
+
+def return_overrides_to_first_ids(image: Image) -> None:
+    """Copy each rebuilt node's overrides to the ID in its settings, which it has in a restored cluster."""
+    own = image.catalogue.node_overrides
+    first = {node % REBUILD_ID_STEP or node: own[node] for node in sorted(own)}
+    image.catalogue = replace(image.catalogue, node_overrides=own | first)
 
 
 def check_destination(settings: ServerConfig) -> None:

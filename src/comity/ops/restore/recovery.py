@@ -27,6 +27,7 @@ from comity.observe.tables import format_table
 from comity.ops.backup_common import ProgressBar, audit_records, disk_key, scratch_storage
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
 from comity.ops.restore.file_swap import FileSwap, undo_interrupted_swaps
+from comity.ops.restore.node_directory import return_overrides_to_first_ids
 from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
 from comity.server.disk.datadir import lock_holder
@@ -107,6 +108,7 @@ class Recovery:
         )
         with bar("recovering") as advance:
             record = audit_records([f"recovered without {self.lost_label}", *self.table, *self.notes])
+            return_overrides_to_first_ids(self._image)
             keys = bootstrap_cluster(self._image, settings, record, advance)
         swap = FileSwap(self.directory, time.strftime("%Y%m%dT%H%M%S", time.gmtime()))
         swap.stage(staged)
@@ -189,7 +191,7 @@ def _is_reachable(address: str) -> bool:
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

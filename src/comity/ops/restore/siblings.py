@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from comity.client.errors import reply_code
+from comity.keyspaces.siblings import max_values
+from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import BulkConnection, is_error
 from comity.ops.transfer.pins import REPLACED, TargetReplacedError
 from comity.ops.transfer.target import Target
 from comity.store.leaderless.registers import client_data, expires_ms
+
+
+def sibling_gap(url: str, keyspace: str, siblings: Mapping[bytes, list[bytes]]) -> str:
+    """Return why a keyspace of the cluster cannot hold these siblings, or "". Raises `CommandError`."""
+    if not siblings:
+        return ""
+    info = json.loads(execute(url, "KEYSPACE", "INFO", keyspace))
+    if max_values(info["replication"], info.get("options", {})) >= max(map(len, siblings.values())):
+        return ""
+    return "its present mode cannot hold all siblings of its keys; alter the keyspace first"
 
 
 def restore_siblings(target: Target, siblings: Mapping[bytes, list[bytes]]) -> list[str]:

@@ -21,7 +21,13 @@ from comity.backup.before_event import EventImage, replay_before
 from comity.backup.errors import BackupError, format_time
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
-from comity.backup.restore_online import covering_indexes, definition_of, source_keyspaces
+from comity.backup.restore_online import (
+    covering_indexes,
+    definition_of,
+    mark_in,
+    restored_siblings,
+    source_keyspaces,
+)
 from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
@@ -43,6 +49,7 @@ from comity.ops.restore.differences import Comparison, Difference, differing
 from comity.ops.restore.events import earlier_flush_notes, interference_text, recorded_events
 from comity.ops.restore.live_target import await_keyspace, keyspace_states, open_database
 from comity.ops.restore.restore import SCRATCH_MEMORY_BYTES
+from comity.ops.restore.siblings import restore_siblings, sibling_gap
 from comity.ops.restore.undo_lock import lock_cluster
 from comity.ops.restore.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.transfer.destination import members_url
@@ -97,11 +104,12 @@ class Part:
     """The other keys that differed in the last comparison."""
     warnings: list[str] = field(default_factory=list)
     """One for each of its search indexes that could not be created again."""
+    sibling_warnings: list[str] = field(default_factory=list)
 
     @property
     def is_restored(self) -> bool:
         """After `Undo.apply`, whether the part is as it was before the event."""
-        return not (self.gap or self.skipped or self.differing or self.warnings)
+        return not (self.gap or self.skipped or self.differing or self.warnings or self.sibling_warnings)
 
 
 @dataclass(eq=False)
@@ -148,6 +156,8 @@ class Undo:
                 exists = part.stored_in in keyspace_states(self.url)
                 if drops and exists:
                     self.notes.append(f"{part.label} exists again, and keeps its replication mode and shards")
+                if exists:
+                    part.gap = part.gap or sibling_gap(self.url, part.stored_in, self._siblings(part))
                 if drops or not exists:
                     part.settings = dropped_settings(self.image, part.stored_in, settings)
                 self._check_memory(part, settings | part.settings)
@@ -258,7 +268,13 @@ class Undo:
     def _create_if_dropped(self, part: Part) -> None:
         name = part.stored_in
         if not await_keyspace(self.url, name):
-            create_keyspace(self._change, name, *definition_of(self.image, part.keyspace))
+            if not key_prefix(name) and self.image.groups[_groups_of(self.image, part)[0]].holders:
+                # A leaderless database is rejected while it inherits a limit that it cannot apply.
+                limits = [each for each in part.settings.items() if each[0].startswith(f"{name}:maxmemory")]
+                if limits:
+                    self._change("CONFIG", "SET", *chain.from_iterable(limits))
+            mark = mark_in(self.image, part.keyspace)
+            create_keyspace(self._change, name, *definition_of(self.image, part.keyspace), mark=mark)
             # If the drop was still running during the comparison, it has removed the settings since.
             part.settings = dropped_settings(self.image, name, live_settings(self.url))
             if not await_keyspace(self.url, name):
@@ -276,6 +292,7 @@ class Undo:
 
         deque(self._comparison(part, target).apply(agreed()), maxlen=0)
         self._require_no_new_event(target)
+        part.sibling_warnings = restore_siblings(target, self._siblings(part))
 
     def _restore_indexes(self, part: Part, target: Target) -> None:
         server, specs = ServerIndexes(target.call, part.database), self._indexes(part)
@@ -353,6 +370,9 @@ class Undo:
         for machine, key, cell in chain.from_iterable(map(self.image.cells, sources)):
             if index is None or is_document(index, key, cell[VALUE], machine.context.now_ms):
                 yield key, cell
+
+    def _siblings(self, part: Part) -> dict[bytes, list[bytes]]:
+        return {} if self._only_index(part) else restored_siblings(self.image, part.keyspace, "")
 
     def _indexes(self, part: Part) -> dict[bytes, IndexSpec]:
         index = self._only_index(part)
@@ -536,6 +556,8 @@ def _check_coverage(found: EventImage, part: Part) -> None:
         found.point.groups[each].cut_off for each in _groups_of(image, part) if each in found.point.groups
     ):
         part.gap = "the backup could not reach a replica that may have had the only copy of a write"
+    elif image.uncopied_siblings(part.keyspace):
+        part.gap = "the backup has only the newest sibling of each key"
 
 
 def _notes(found: EventImage, event: DestructiveEvent, parts: list[Part]) -> list[str]:
@@ -555,5 +577,4 @@ def _notes(found: EventImage, event: DestructiveEvent, parts: list[Part]) -> lis
         if any(share and share.group.holders for share in shares):
             notes.append(f"{part.label} is leaderless: its keys were read at {format_time(point.at_ms)} UTC")
             notes += restore_notes(part.keyspace, [*filter(None, shares)])
-            notes += image.dropped_siblings(part.keyspace)
     return notes

@@ -6,9 +6,11 @@ import json
 import time
 from collections.abc import Iterable, Mapping
 
+from comity import protocols
 from comity.backup.image import Image
 from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces.catalogue import DEFAULT
+from comity.node.control.unsupported_settings import exemptions
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.ops.redis_connection import execute
@@ -24,7 +26,7 @@ def live_settings(url: str) -> dict[str, str]:
 
 def dropped_settings(image: Image, keyspace: str, live: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that a drop of a keyspace has removed, and that are still unset."""
-    stored = image.catalogue.settings
+    stored = image.catalogue.settings | exemptions(image.catalogue, protocols.load())
     return {name: stored[name] for name in stored if name.rpartition(":")[0] == keyspace and name not in live}
 
 

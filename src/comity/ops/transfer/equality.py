@@ -23,7 +23,6 @@ from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import VERSION
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import FOOTER_BYTES
-from comity.store.rdb.skipping import MODULE
 from comity.store.types.data_type import PAGE_ELEMENTS, DataType, Digest, RdbValue
 from comity.store.types.registry import digest_of, find_codec, open_payload, type_of
 
@@ -42,7 +41,7 @@ def stored_digest(value: Any, horizon_ms: int) -> Digest | None:
     data_type = type_of(value)
     pieces = data_type.to_rdb(value, horizon_ms, Flavor.VALKEY)
     (number,) = next(pieces)
-    found = find_codec(number, Flavor.VALKEY, data_type.name if number == MODULE else "")
+    found = find_codec(number, Flavor.VALKEY, max(each.module for each in data_type.rdb_codecs))
     assert found is not None, "no codec can read a value that comity has encoded"
     reader = FileReader(joined_chunks(pieces))
     return digest_of(found[1].commands(RdbValue(b"", reader, VERSION, horizon_ms, spool)))
@@ -116,7 +115,7 @@ class ValueReader(ServerReader):
                 is_equal: bool | None = self._has_value(each, reply)
             except redis.ResponseError as error:
                 is_equal = False if reply_code(error) == "WRONGTYPE" else None
-            except (CommandError, FormatError):
+            except CommandError, FormatError:
                 is_equal = None
             yield None if is_equal and is_error(expiry) else is_equal
 

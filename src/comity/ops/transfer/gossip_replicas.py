@@ -76,7 +76,7 @@ class GossipReplicas:
             raise reply
         status = decode_status(reply)
         self._identity = status.identity
-        self._addresses = {str(node): each.redis for node, each in status.member_addresses.items()}
+        self._addresses = {str(node): each.redis for node, each in status.addresses.items()}
         self._addresses.pop(str(status.node), None)
 
     def _connect(self, node: str, database: int) -> BulkConnection:

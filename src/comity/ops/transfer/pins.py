@@ -46,7 +46,7 @@ class _Layout(NamedTuple):
         events, status = _decoded(call(b"COMITY.DESTRUCTIVE")), _decoded(call(b"COMITY.STATUS"))
         swaps = [each for each in events or () if each["command"] == "SWAPDB"]
         tokens = {(each["token"], database) for each in swaps for _, database in each["keyspaces"]}
-        return cls(decode_status(status or {}).databases or {}, None if events is None else tokens)
+        return cls(decode_status(status or {}).databases, None if events is None else tokens)
 
     def has_moved(self, database: int, later: _Layout) -> bool:
         moves = [(number, later.numbers.get(name)) for name, number in self.numbers.items()]

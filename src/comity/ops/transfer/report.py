@@ -13,6 +13,7 @@ NO_DATABASE = -1
 """Stands for the database of something that is not a key, such as a function library."""
 SORTED_REJECTIONS = 20_000
 """Rejections are ordered in batches of this size, because the file cannot order encrypted keys."""
+FIRST_KEYS = 20
 
 
 class Rejection(NamedTuple):
@@ -29,6 +30,8 @@ class ImportReport:
     def __init__(self) -> None:
         self.keys = 0
         """The number of keys that arrived."""
+        self.first_keys: list[tuple[int, bytes]] = []
+        """The databases and names of the first `FIRST_KEYS` of them."""
         self.changing = 0
         """The number of changes that the last pass over a running source found. It is 0 in a dry run."""
         self.different: list[tuple[int, bytes]] = []
@@ -39,6 +42,8 @@ class ImportReport:
         """Why the source may have keys in databases that it did not list, if it may."""
         self.unlisted_search_features: list[str] = []
         """What the source's indexes may use without saying so. It does not make the import incomplete."""
+        self.left_behind: list[str] = []
+        """The source's users, settings and modules that the destination lacks. Neither do these."""
         self._has_rejections = False
         self._cipher = temporary_cipher()
         self._table = sqlite3.connect("")
@@ -59,6 +64,7 @@ class ImportReport:
     def add_keys(self, database: int, keys: Sequence[bytes]) -> None:
         """Record that keys have arrived."""
         self.keys += len(keys)
+        self.first_keys += [(database, key) for key in keys[: FIRST_KEYS - len(self.first_keys)]]
         for key in keys if self._has_rejections else ():
             self.withdraw_rejection(database, key)
 

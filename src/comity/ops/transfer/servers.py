@@ -21,6 +21,8 @@ from comity.formats import phrases
 from comity.formats.resp import as_mapping
 from comity.observe.status import decode_status
 from comity.ops.node_choice import rank_nodes
+from comity.ops.old_servers import require_supported
+from comity.ops.server_identity import server_check
 from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 from comity.version import ALLOW_ANY_ORDER
@@ -44,12 +46,14 @@ def source_options(url: str) -> dict[str, Any]:
     location = re.sub(r"^([^/]*?),[^/@]*(?=/|$)", r"\1", location)
     given = parse_query(query)
     if scheme == "rediss" and (ca := os.environ.get("COMITY_CA")):
-        given.setdefault("ssl_ca_certs", ca)  # redis-py still trusts the system's authorities too.
+        given.setdefault("ssl_ca_certs", ca)
     typed = {name: given.pop(name) for name in given.keys() & OPTION_PARSERS.keys()}
     plain_url = f"{scheme}://{location}?{urlencode(given)}"
     options = dict(redis.connection.parse_url(plain_url)) | typed  # type: ignore[no-untyped-call]
     if scheme == "rediss":  # redis-py 5 does not check it by default.
         options.setdefault("ssl_check_hostname", options.get("ssl_cert_reqs") != "none")
+        if options.get("ssl_ca_certs") and options.get("ssl_cert_reqs") != "none":
+            options["redis_connect_func"] = server_check(options["ssl_ca_certs"])
     if scheme != "unix":
         parts = urlsplit(plain_url)
         reject_bare_number(parts.netloc.rpartition("@")[2])
@@ -160,6 +164,8 @@ class SourceServers:
             mode = _mode(self.connection(entry), info)
         connection = self.connection(entry)
         self.is_comity = "comity_version" in info if info else _has_comity_commands(connection)
+        if self.is_comity and not is_error(status := connection.call(b"COMITY.STATUS")):
+            require_supported(decode_status(status))
         if self.is_comity and mode == "cluster":
             entry = _normal_port(connection, entry)
         nodes = None if self.is_comity else connection.call(b"CLUSTER", b"NODES")
@@ -286,7 +292,7 @@ class SourceServers:
             status = connection.call(b"COMITY.STATUS")
             if is_error(status):
                 raise status
-            numbers = {0, *(decode_status(status).databases or {}).values()}
+            numbers = {0, *(decode_status(status).databases).values()}
             yield from (number for number in numbers if self._may_have_keys(master, number))
             return
         listing = connection.call(b"INFO", b"keyspace")
@@ -321,7 +327,7 @@ def _normal_port(connection: BulkConnection, cluster_port: Address) -> Address:
     """Return the address of a comity node's normal port. Its cluster port serves only part of the data."""
     reply = connection.call(b"COMITY.STATUS")
     status = None if is_error(reply) else decode_status(reply)
-    if status is None or not (address := status.member_addresses[status.node].redis):
+    if status is None or not (address := status.addresses[status.node].redis):
         raise ValueError("the address is a cluster port of comity; use the node's normal port")
     return parse_address(address, cluster_port[0])
 

@@ -423,13 +423,14 @@ class Target:
 
         Such a key counts as arrived, so an earlier rejection of it is withdrawn.
         """
-        return self._holds(database, list(starmap(Expected.of_payload, values)))
+        return self.holds_values(database, list(starmap(Expected.of_payload, values)))
 
     def holds_cells(self, database: int, cells: Iterable[tuple[bytes, Cell]]) -> list[bool]:
         """Like `holds`, for keys with stored records of any size."""
-        return self._holds(database, list(starmap(Expected.of_cell, cells)))
+        return self.holds_values(database, list(starmap(Expected.of_cell, cells)))
 
-    def _holds(self, database: int, values: Sequence[Expected]) -> list[bool]:
+    def holds_values(self, database: int, values: Sequence[Expected]) -> list[bool]:
+        """Like `holds`, for values in any form."""
         if self._database_error(database):
             return [False] * len(values)
         self.flush()
@@ -476,7 +477,9 @@ class Target:
         self.check_unpinned()
         self.report_evictions()
         if not self._is_following and self.detect_lost_writes():
-            reason = "it restarted or changed its masters, and may have lost keys; import again"
+            reason = (
+                "it restarted or changed its masters, and may have lost keys; import again with --overwrite"
+            )
             self.report.reject(NO_DATABASE, b"destination", reason)
         for database in {value[0] for value in self._sample}:
             values = [Expected.of_payload(*value[1:]) for value in self._sample if value[0] == database]
@@ -548,7 +551,7 @@ class Target:
                 self._delete_now(self._number(database), key)
         else:
             self.unfinished.discard(self._number(database), key)
-            self.report.keys += keys
+            self.report.add_keys(database, [key] * keys)
             self.report.withdraw_rejection(database, key)
 
     def _delete_now(self, number: int, key: bytes) -> None:

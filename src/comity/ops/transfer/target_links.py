@@ -262,7 +262,7 @@ class TargetLinks:
         before = self.servers.layout
         try:
             self.servers.discover()
-        except (redis.RedisError, ValueError):
+        except redis.RedisError, ValueError:
             self._is_stale = True
         self._is_stale = self._is_stale or self.servers.layout != before
         self._refresh()

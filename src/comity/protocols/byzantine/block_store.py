@@ -42,9 +42,7 @@ class Base(Message, frozen=True, tag=0):
 
 
 class FormatMarker(Message, frozen=True, tag=11):
-    """A WAL record that precedes all blocks in a named format. Earlier releases cannot decode it, so they do
-    not start, instead of replaying those blocks wrongly.
-    """
+    """A WAL record that precedes all blocks in a named format."""
 
     format: int
 

@@ -172,7 +172,7 @@ def amended(charter: Charter, data: bytes) -> Charter:
     """Return the charter in `data` if it is a valid next version of `charter`, otherwise `charter`."""
     try:
         following = msgspec.json.decode(data, type=Charter)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return charter
     return charter if following.invalid_reason(charter) else following
 

@@ -85,7 +85,7 @@ class Block(Message, frozen=True):
 
 
 class BlockWithFormat(Block, frozen=True):
-    """A block that names its format. Earlier releases cannot decode it, and so never vote for it."""
+    """A block that names its format."""
 
     named_format: NamedFormat
 
@@ -248,7 +248,7 @@ def decode_or_none(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryvi
     """Decode `data`, or return None if it is malformed."""
     try:
         return decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -35,6 +35,6 @@ def is_signed(key: bytes, digest: bytes, signature: bytes) -> bool:
     """Return True if `signature` is valid for `digest` under the public key `key`."""
     try:
         _load_public_key(key).verify(signature, digest)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

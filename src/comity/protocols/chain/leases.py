@@ -36,6 +36,7 @@ class Leases:
         self, context: CoreContext, options: ChainOptions, chain: Chain, log: DurableLog, fresh: bool
     ) -> None:
         self.options = options
+        self._confirms_by_default = context.all_confirm_by_default
         self.chain = chain
         self.log = log
         self.started_empty = fresh
@@ -128,8 +129,11 @@ class Leases:
     # -- granting leases
 
     def grant_duration_ns(self) -> int:
-        """Return how long a lease that this replica grants may remain valid, by this replica's clock."""
-        return self.options.lease_wait_ns
+        """Return how long a lease that this replica grants may remain valid, by this replica's clock.
+
+        During a rolling upgrade, a peer may read by lease although this replica does not.
+        """
+        return self.options.lease_wait_ns if self._confirms_by_default() else self.options.longest_lease_ns
 
     def fence_for(self, now_ns: int, view: View) -> int:
         """Return the time by which the leases of all nodes excluded from `view` have expired.

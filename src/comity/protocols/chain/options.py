@@ -15,9 +15,10 @@ CONFIRM = "confirm"
 class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of a chain, in addition to `LogOptions`. Durations are in nanoseconds."""
 
-    reads: str = LEASE
-    """How a replica verifies its view before a read: "lease" relies on leases from its peers, and "confirm"
-    queries all of them once per batch of reads.
+    reads: str = CONFIRM
+    """How a replica verifies its view before a read: "confirm" queries all its peers once per batch of reads,
+    and "lease" skips that under a valid lease. Leases are safe only while clock drift is within
+    `clock_drift_ppm`.
     """
     lease_ns: int = 600 * MILLISECOND_NS
     """The lease duration. After a node is removed, commits may wait this long plus a drift margin."""
@@ -43,11 +44,14 @@ class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def lease_wait_ns(self) -> int:
-        """How long a grantor must wait for a lease to expire, by its own clock; 0 without leases.
+        """`longest_lease_ns`, or 0 without leases."""
+        return self.longest_lease_ns if self.reads == LEASE else 0
+
+    @property
+    def longest_lease_ns(self) -> int:
+        """How long a grantor must wait for a lease to expire, by its own clock.
 
         A slow holder's `lease_ns` takes lease_ns / (1 - drift) of real time, and a fast grantor measures (1 +
         drift) times that.
         """
-        if self.reads != LEASE:
-            return 0
         return -(-self.lease_ns * (MILLION + self.clock_drift_ppm) // (MILLION - self.clock_drift_ppm))

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from comity.protocols.engine.contract import Engine
 
-Result = TypeVar("Result")
-
 
 @dataclass(frozen=True)
-class Chore(Generic[Result]):
+class Chore[Result]:
     """A periodic call. A node runs its chores one at a time, so those of all groups need one connection."""
 
     call: Callable[[Engine], Result]

@@ -83,11 +83,7 @@ class Executor(Protocol):
     """Runs commands on the rows of one group."""
 
     def new_token(self) -> bytes:
-        """Return a value for a receipt that no other commit has, or b"" if the cluster format has none."""
-
-    @property
-    def has_pause_requests(self) -> bool:
-        """Whether the cluster format has the row that `fairness` describes."""
+        """Return a value for a receipt that no other commit has."""
 
     def predict(self, commands: Sequence[Command]) -> Snapshot | None:
         """Return cached rows to run the commands on, if they are likely to be current."""

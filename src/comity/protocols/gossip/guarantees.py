@@ -63,15 +63,15 @@ def promise(options: GossipOptions, replicas: int) -> Guarantees:
             "not applicable: the keyspace has only one replica"
             if alone
             else "even a single replica stays available. A session that has seen newer data on the other "
-            "side fails at the request deadline"
+            "side fails at the request deadline. After a restart, writes above level eventual fail until the "
+            "replica has reached another one"
         ),
         majority=(
             "when the partition heals, the replicas merge the writes of both sides. A replica that is more "
             f"than {options.max_log_bytes / (1 << 20):.4g} MiB behind another replica's writes does a full "
             "resync. It keeps serving meanwhile, but above level eventual, commands that list or count keys "
-            "wait while it merges what it has fetched. Until an upgrade to format 11 is finalized, it serves "
-            "only eventual reads during a resync. A new replica serves once it has the full state, so it "
-            "waits while it is cut off. One that missed several changes of the replica set may have to hear "
-            "from another replica first"
+            "wait while it merges what it has fetched. A new replica serves once it has the full state, so "
+            "it waits while it is cut off. One that missed several changes of the replica set may have to "
+            "hear from another replica first"
         ),
     )

@@ -38,6 +38,9 @@ LEVEL_TOO_STRONG_MESSAGE = (
     "theorem). Supported levels: causal, session, eventual. For {level}, use raft, paxos, chain or "
     "primary-backup"
 )
+NO_PEER_HEARD_MESSAGE = (
+    "this replica may be an old copy, so it takes only writes at the level eventual until it reaches another"
+)
 
 
 class ClientRequests:
@@ -87,6 +90,8 @@ class ClientRequests:
         if view.epoch and node not in view.nodes:
             other = view.nodes[0] if view.nodes else 0
             return Refused(REASON_STOPPED, f"node {node} does not serve this keyspace", other)
+        if self.rollback.rejects_writes and operation.writes and operation.level != EVENTUAL:
+            return Refused(REASON_BUSY, NO_PEER_HEARD_MESSAGE)
         if len(self.pending_acks.unanswered) >= self.options.max_unanswered or (
             operation.writes and self.broadcast.deltas_bytes >= self.options.max_batch_bytes
         ):

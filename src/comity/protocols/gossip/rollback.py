@@ -3,6 +3,9 @@
 Such a replica would number new writes like those that it has forgotten, and its peers would drop them. Only a
 peer can tell, so clients wait for the peers, but briefly, because a replica must also serve in a partition.
 
+Writes are then rejected until one peer is heard, unless their level is `eventual`. The members refuse to
+connect to a node that they know to be an old copy, so a write that it took alone could never leave it.
+
 A new origin for every start would need no wait. But origins are never retired: each stays in every message
 and session token, and in the counters that it has written.
 """
@@ -37,6 +40,11 @@ class PeerWait:
     @property
     def holds_clients(self) -> bool:
         return self.deadline_ns != NEVER
+
+    @property
+    def rejects_writes(self) -> bool:
+        """Whether the wait has ended without a word from any peer."""
+        return self.withholds_writes and not self.holds_clients and bool(self.membership.peers)
 
     @property
     def shared_writes(self) -> int:

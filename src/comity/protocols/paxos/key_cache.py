@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Generic, TypeVar
 
 from comity.protocols.paxos.ballots import Ballot
 
-T = TypeVar("T")
 
-
-class KeyCache(Generic[T]):
+class KeyCache[T]:
     """A two-generation cache that drops its older half when the newer half is full.
 
     Only writing renews an entry, so the least recently written ones are dropped. An ordered dict of this size

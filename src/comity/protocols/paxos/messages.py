@@ -146,7 +146,7 @@ class Surveyed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """Keys with a ballot that the receiver may have missed (format 11). `number` is a unique request ID.
+    """Keys with a ballot that the receiver may have missed. `number` is a unique request ID.
 
     `wants_all` asks the receiver to offer all its registers in return.
     """

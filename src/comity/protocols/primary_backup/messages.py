@@ -59,7 +59,7 @@ class ReadIndexReply(messages.ReadIndexReply, frozen=True, tag=10):
 
 
 class Inquiry(messages.Message, frozen=True, tag=11):
-    """A request from a restarted replica, before it acts as primary. Sent only from format 15 on."""
+    """A request from a restarted replica, before it acts as primary."""
 
 
 class InquiryReply(messages.Message, frozen=True, tag=12):

@@ -1,4 +1,4 @@
-"""The last timestamp of each lane in which this node has written a key that it does not hold (format 11).
+"""The last timestamp of each lane in which this node has written a key that it does not hold.
 
 A record is needed until no replica has its key, not even as a tombstone. New records trigger the search for
 needless ones, so that the number of records stays in proportion to the number of keys.

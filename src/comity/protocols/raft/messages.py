@@ -19,7 +19,7 @@ class RequestVote(messages.Message, frozen=True, tag=1):
     is alive.
     """
     starts: TermStarts = ()
-    """Where the latest terms begin in the candidate's log. Empty before format 16."""
+    """Where the latest terms begin in the candidate's log."""
 
 
 class VoteReply(messages.Message, frozen=True, tag=2):
@@ -71,7 +71,7 @@ class InstallSnapshot(messages.InstallSnapshot, frozen=True, tag=9):
     """One chunk of a snapshot, from the leader of `term`."""
 
     starts: TermStarts = ()
-    """Where the latest terms begin in the leader's log. Empty before format 16."""
+    """Where the latest terms begin in the leader's log."""
 
 
 class SnapshotReply(messages.SnapshotReply, frozen=True, tag=10):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
-import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +31,7 @@ from comity.parsing.addresses import join_address
 from comity.parsing.decoding import to_utf8
 from comity.protocols.raft.conf_change import LEADER_IS_NEW
 from comity.replica import (
+    REASON_INVALID,
     AddMember,
     Done,
     Member,
@@ -58,15 +58,18 @@ from comity.server.admin.http import (
 from comity.server.admin.key_browser.exposure import Exposure
 from comity.server.admin.key_browser.routes import KeyBrowser
 from comity.server.admin.probes import answer_probe
+from comity.server.admin.rebinding import host_name, may_be_rebound
 from comity.server.admin.turns import AdminTurns
 from comity.server.listener import split_address
 from comity.server.tls import Tls
 from comity.store.command_table import find
 from comity.system.limits import usable_cpus
+from comity.units import SECOND_NS
 
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
 
+LOGIN_AUDIT_INTERVAL_NS = 60 * SECOND_NS
 MAX_AUDITED_BODY_BYTES = 256
 """How much of a POST body is recorded in the audit log."""
 MAX_ARGON2_CHECKS = 8
@@ -124,11 +127,13 @@ class AdminPort:
         exposure: Exposure | None = None,
     ) -> None:
         self.driver = driver
-        self.allowed_hosts = frozenset(map(_host_name, allowed_hosts))
+        self.allowed_hosts = frozenset(map(host_name, allowed_hosts))
         self.tls = tls
         self._argon2_pool = ThreadPoolExecutor(usable_cpus(), "comity-argon2")
         """Each running check takes 32 MiB, so no more run than there are CPUs for."""
         self._argon2_checks: set[asyncio.Future[bool]] = set()
+        self._audit_interval = 0
+        self._audited_logins: set[tuple[bytes, str]] = set()
         self.turns = AdminTurns()
         self.key_browser = KeyBrowser(driver, exposure or Exposure(), self.allowed_hosts)
         self.server = HttpServer(sockets, self.respond, driver.log_event, tls)
@@ -151,6 +156,8 @@ class AdminPort:
         if rights is None:
             self.driver.enter(lambda: audit.record(LOGIN, b"", address, request.path, allowed=False))
             return error_response(401, "Authentication required (Basic or Bearer).")
+        if "authorization" in request.headers:
+            self._audit_login(rights.name, address)
         route = ROUTES.get(request.path) or (DASHBOARD_ROUTE if request.path in pages() else None)
         command, *arguments = route.required_command if route is not None else (b"PING",)
         entry = find(command)
@@ -175,6 +182,15 @@ class AdminPort:
                 description += " " + request.body[:MAX_AUDITED_BODY_BYTES].decode("utf-8", "backslashreplace")
             self.driver.enter(lambda: audit.record(ADMINISTRATION, rights.name, address, description))
         return await route.handler(self, request, rights)
+
+    def _audit_login(self, user: bytes, address: str) -> None:
+        """Each request is a login, so record one for each user and address in each interval."""
+        host = self.driver.host
+        if (interval := host.context.now_ns // LOGIN_AUDIT_INTERVAL_NS) != self._audit_interval:
+            self._audit_interval, self._audited_logins = interval, set()
+        if (user, address) not in self._audited_logins:
+            self._audited_logins.add((user, address))
+            self.driver.enter(lambda: host.clients.audit.record(LOGIN, user, address, "admin port"))
 
     async def _authenticate(self, request: Request) -> Permissions | None:
         """Return the permissions of the request's user, or None if authentication fails."""
@@ -319,14 +335,21 @@ class AdminPort:
 
         The body is `{"action": add|promote|remove|replace|transfer, "node": N, "peer": ..., "redis": ...}`.
         `replace` takes the list `voters` instead of `node`. `keyspace` names the group, by default `default`.
-        `add` takes `"gateway": true` for a gateway.
+        `add` takes `"gateway": true` for a gateway, which needs `"with_database_0": true` if it would store
+        that database. A removal that loses a keyspace needs `"accept_loss": true`.
         """
         try:
             body: dict[str, Any] = msgspec.json.decode(_json_body(request), type=dict[str, Any])
             operation = _parse_member_operation(body)
             group = str(body.get("keyspace", "default"))
             as_gateway = msgspec.convert(body.get("gateway", False), bool)
-            outcome = await asyncio.wait_for(self._administer(group, operation, as_gateway), REPLY_TIMEOUT_S)
+            accept_loss = msgspec.convert(body.get("accept_loss", False), bool)
+            gets_no_data = as_gateway and not msgspec.convert(body.get("with_database_0", False), bool)
+            roles = self.driver.host.reconciler.gateway_roles
+            if gets_no_data and (reason := roles.data_rejection(operation)):
+                return json_response({"error": reason, "reason": REASON_INVALID}, 409)
+            change = self._administer(group, operation, as_gateway, accept_loss)
+            outcome = await asyncio.wait_for(change, REPLY_TIMEOUT_S)
         except (msgspec.DecodeError, UnicodeDecodeError, KeyError, ValueError, TypeError) as error:
             return error_response(400, f"invalid request: {error}")
         except TimeoutError:
@@ -350,16 +373,20 @@ class AdminPort:
             )
         return error_response(500, f"the outcome is unknown: {outcome}")
 
-    async def _administer(self, group: str, operation: Operation, as_gateway: bool) -> Outcome:
+    async def _administer(
+        self, group: str, operation: Operation, as_gateway: bool, accept_loss: bool
+    ) -> Outcome:
         deadline_s = self.driver.loop.time() + NEW_LEADER_WAIT_S
         while True:
-            outcome = await self._administer_once(group, operation, as_gateway)
+            outcome = await self._administer_once(group, operation, as_gateway, accept_loss)
             is_early = isinstance(outcome, Refused) and outcome.detail == LEADER_IS_NEW
             if not is_early or self.driver.loop.time() >= deadline_s:
                 return outcome
             await asyncio.sleep(NEW_LEADER_RETRY_S)
 
-    async def _administer_once(self, group: str, operation: Operation, as_gateway: bool) -> Outcome:
+    async def _administer_once(
+        self, group: str, operation: Operation, as_gateway: bool, accept_loss: bool
+    ) -> Outcome:
         host = self.driver.host
         if group.encode() not in host.router.by_name:
             raise ValueError(f"unknown keyspace {group!r}")
@@ -369,7 +396,7 @@ class AdminPort:
             if not future.done():
                 future.set_result(outcome)
 
-        self.driver.deliver(host.administer, group, operation, done, as_gateway)
+        self.driver.deliver(host.administer, group, operation, done, as_gateway, accept_loss)
         return await future
 
 
@@ -409,9 +436,7 @@ def check_browser_request(
             )
         if request.method == "POST" and (allow_anonymous or "authorization" not in headers):
             return error_response(403, "changes from a browser require a user with a password")
-    exempt = request.path in PROBE_PATHS or _host_name(host) in allowed_hosts
-    if not exempt and _is_loopback(request.local) and not _is_not_a_domain(host):
-        # A page's own domain can be repointed to 127.0.0.1 after the page has loaded (DNS rebinding).
+    if request.path not in PROBE_PATHS and may_be_rebound(host, request.local, allowed_hosts):
         return error_response(
             421,
             f"the host {host!r} is not allowed on this port; use the address {request.local}, "
@@ -422,29 +447,6 @@ def check_browser_request(
         if media_type != JSON:
             return error_response(415, f"the body must be JSON, with Content-Type: {JSON}")
     return None
-
-
-def _is_loopback(address: str) -> bool:
-    try:
-        return ipaddress.ip_address(address.partition("%")[0]).is_loopback
-    except ValueError:
-        return False
-
-
-def _host_name(host: str) -> str:
-    """Return the name in a Host header: in lower case, without the port and without a trailing dot."""
-    name, colon, port = host.rpartition(":")
-    return (name if colon and port.isdigit() else host).lower().removesuffix(".")
-
-
-def _is_not_a_domain(host: str) -> bool:
-    """Return True if a Host header has an IP address or a local name, so it cannot be a public domain."""
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
-    try:
-        ipaddress.ip_address(name.strip("[]"))
-    except ValueError:
-        return "." not in name.removesuffix(".localhost")
-    return True
 
 
 def _json_body(request: Request) -> bytes:

@@ -3,6 +3,7 @@
 Start with `datadir.py`, which lists what the directory contains.
 
     Identity and lock   datadir
+    Old data            stored_cluster reads the members without writing
     Appending           wal_files writes the segments, on the loop or on a thread as sync_policy decides
                         wal_mark records the last durable frame
     Kept segments       segment_store

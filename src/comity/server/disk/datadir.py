@@ -97,7 +97,7 @@ def identity_of(path: str) -> dict[str, Any]:
     """Return the contents of a directory's identity file, or {} if it is unreadable."""
     try:
         found = json.loads(Path(path, _IDENTITY).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return found if isinstance(found, dict) else {}
 
@@ -113,7 +113,7 @@ def durable_sequence_in(path: str) -> int:
     try:
         with open(os.path.join(path, "written"), "rb") as file:
             return int(file.read(64))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -140,7 +140,7 @@ def lock_holder(path: str, lock_name: str = _LOCK) -> int:
         with open(lock, encoding="ascii") as file:
             process = int(file.read())
             return process if holds_lock_file(process, file.fileno()) else 0
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -148,10 +148,18 @@ class DataDirectory:
     """The open, locked data directory of one node.
 
     Opening creates the directory if necessary. It fails if the directory is in use, is not comity's, or
-    belongs to another node.
+    belongs to another node. With `only_reads`, a directory with data stays as it is until `claim`.
     """
 
-    def __init__(self, path: str, cluster: str, node: int, began: Bootstrap = SINGLE_NODE_BOOTSTRAP) -> None:
+    def __init__(
+        self,
+        path: str,
+        cluster: str,
+        node: int,
+        began: Bootstrap = SINGLE_NODE_BOOTSTRAP,
+        *,
+        only_reads: bool = False,
+    ) -> None:
         self.path = os.path.abspath(path)
         self.wal_path = os.path.join(self.path, "wal")
         self.kept_path = os.path.join(self.path, "kept")
@@ -161,6 +169,9 @@ class DataDirectory:
         self.durable_sequence_path = os.path.join(self.path, "written")
         """The file with the sequence number of a WAL frame that is known to be durable."""
         self._lock_fd = -1
+        self._is_claimed = False
+        self._completed_identity: dict[str, Any] = {}
+        """The identity that `claim` writes, if the stored one lacks the members."""
         self.name = ""
         """A random ID that distinguishes this directory from any other of the same node; "" if an earlier
         release created the directory without one.
@@ -172,9 +183,23 @@ class DataDirectory:
             self._apply_replacement(node)
             self._check_or_create_identity(cluster, node, began)
             self._make_subdirectories()
+            if not only_reads:
+                self.claim()
         except BaseException:
             self.close()
             raise
+
+    def claim(self) -> None:
+        """Begin to write: record this process in the lock file, and complete the identity."""
+        self._is_claimed = True
+        try:
+            os.ftruncate(self._lock_fd, 0)
+            os.pwrite(self._lock_fd, b"%d\n" % os.getpid(), 0)
+        except OSError as error:
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:  # The pid is only a courtesy.
+                raise self._unusable_error(os.path.join(self.path, _LOCK), error) from error
+        if self._completed_identity:
+            self._write_identity(self.identity_path, self._completed_identity)
 
     # -- WAL segments
 
@@ -282,8 +307,9 @@ class DataDirectory:
         if self._lock_fd >= 0:
             with contextlib.suppress(OSError):
                 hand_over(Path(self.path), Path(self.path))
-            with contextlib.suppress(OSError):
-                os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
+            if self._is_claimed:
+                with contextlib.suppress(OSError):
+                    os.ftruncate(self._lock_fd, 0)  # Clear the pid, which may soon be reused.
             with contextlib.suppress(OSError):
                 fcntl.flock(self._lock_fd, fcntl.LOCK_UN)  # A child may not have given up its copy yet.
             self._close_lock_file()
@@ -358,13 +384,6 @@ class DataDirectory:
             ) from error
         self._lock_fd = fd
         after_fork(self, DataDirectory._close_lock_file)
-        try:
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, b"%d\n" % os.getpid(), 0)
-        except OSError as error:
-            if error.errno not in {errno.ENOSPC, errno.EDQUOT}:  # The pid is only a courtesy.
-                self.close()
-                raise self._unusable_error(path, error) from error
 
     def _apply_replacement(self, node: int) -> None:
         """If a rebuild has assigned a new node ID that has not started yet, move the old files aside."""
@@ -421,7 +440,7 @@ class DataDirectory:
             self._write_identity(path, found)
         # Written by an earlier release, which took the members from the settings at each start.
         if "members" not in found:
-            self._write_identity(path, {**found, **began.as_json()})
+            self._completed_identity = {**found, **began.as_json()}
 
     def _write_identity(self, path: str, identity: dict[str, Any]) -> None:
         try:

@@ -71,7 +71,7 @@ class DataDirectoryFiles(StoredFiles):
         try:
             manifest = self._state / manifest_name(read_uncached(self._state / CURRENT_FILE, 0, READ_BYTES))
             return [*tables, EngineFile(manifest.name, manifest.stat().st_size, _ALL_GROUPS)]
-        except (FileNotFoundError, DamagedFileError):
+        except FileNotFoundError, DamagedFileError:
             return [*tables, EngineFile(CURRENT_FILE, 0, _ALL_GROUPS)]
 
     def verify_engine_file(self, file: EngineFile) -> Iterator[int]:

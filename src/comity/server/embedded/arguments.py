@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import Any
 
 from comity.parsing.addresses import address_of_pair
-from comity.parsing.python_arguments import warn_caller
 
 _ADDRESSES = ("peer", "redis", "admin")
 _PORTS = ("cluster_port", "replica_port", "sentinel_port")
@@ -17,17 +16,17 @@ _PORTS = ("cluster_port", "replica_port", "sentinel_port")
 def open_arguments(
     path: object, settings: Mapping[str, Any], *, has_peers: bool
 ) -> tuple[str, dict[str, Any]]:
-    """Return the directory and the settings, and warn of those that do not mean what they seem to.
-
-    The directory is always `str(path)`, because a release may have stored data there.
-    """
+    """Return the directory and the settings. Raises `ValueError` for one that would be ignored or misread."""
     directory, plain = str(path), {name: _plain(name, value) for name, value in settings.items()}
     if plain.get("data", directory) != directory:
-        warn_caller("comity.open ignores its path, because data= is set too")
-    elif str(plain.get("engine")).lower() != "memory" and (advice := _advice_on_path(path)):
-        warn_caller(f"comity.open takes str(path) as the name of a directory; {advice}")
+        raise ValueError("the path and data= name two directories; write comity.open(DIRECTORY)")
+    if str(plain.get("engine")).lower() != "memory" and (advice := _advice_on_path(path)):
+        raise ValueError(f"the path must name a directory; {advice}")
     if not has_peers and (unused := [name for name in (*_ADDRESSES, *_PORTS) if plain.get(name)]):
-        warn_caller(f"comity.open ignores {', '.join(unused)}, because it opens no port without peers=")
+        raise ValueError(
+            f"comity.open opens no port without peers=, so remove {', '.join(unused)}; "
+            "for clients, use store.redis(), or run `comity serve` on the directory"
+        )
     return directory, plain
 
 
@@ -46,5 +45,5 @@ def _advice_on_path(path: object) -> str:
     if "://" in text or address_of_pair(path):
         return "for a server, use comity.connect(url)"
     if not isinstance(path, str | os.PathLike) or os.fspath(path) != text:
-        return f"that is {text!r}, so pass a string or a Path"
-    return "for the home directory, use os.path.expanduser" if text.startswith("~/") else ""
+        return f"pass a string or a Path, not {type(path).__name__}"
+    return ""

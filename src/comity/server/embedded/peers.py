@@ -12,6 +12,7 @@ import hmac
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import hiredis
@@ -80,6 +81,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True, tag="request"):
     nonce: bytes
     members: Members
     operation: Operation
+    accept_loss: bool = False
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True, tag="reply"):
@@ -104,7 +106,7 @@ class Membership:
         members: Members = self._driver.host.router.default.core.members
         return members
 
-    async def change(self, operation: Operation, timeout_s: float) -> None:
+    async def change(self, operation: Operation, timeout_s: float, accept_loss: bool = False) -> None:
         """Repeat a request until the leader has made the change. Raises `CommandError`."""
         nonce, loop = os.urandom(16), asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
@@ -114,7 +116,7 @@ class Membership:
                 if loop.time() >= deadline_s:
                     reason = "no leader has answered" if reply is None else reply.error
                     raise IndeterminateError(f"INDETERMINATE the change is not complete: {reason}; repeat it")
-                self._publish(_Request(nonce, self.members, operation))
+                self._publish(_Request(nonce, self.members, operation, accept_loss))
                 await asyncio.sleep(RETRY_S)
                 reply = self._replies[nonce]
         finally:
@@ -164,7 +166,8 @@ class Membership:
             self._driver.loop.call_soon(self._on_outcome, request.nonce, outcome)
 
         if not _is_reflected(request.operation, self.members):
-            self._driver.deliver(self._driver.host.administer, "default", request.operation, done)
+            administer = partial(self._driver.host.administer, accept_loss=request.accept_loss)
+            self._driver.deliver(administer, "default", request.operation, done)
         elif getattr(self._driver.host.router.default.core, "steady", False):  # The members are committed.
             self._publish(_Reply(request.nonce, "", is_final=True))
 

@@ -85,7 +85,7 @@ def client_options(
     Nothing can be lost between the client and the node, so by default the client neither times out nor
     retries. A timeout would cut a blocking command short, and a retry could apply a write twice.
     """
-    if misplaced := sorted(CONNECTION_OPTIONS & given.keys()):
+    if misplaced := sorted(name for name in given if name in CONNECTION_OPTIONS or name.startswith("ssl_")):
         raise ValueError(f"an embedded store has no network address; remove {', '.join(misplaced)}")
     defaults = {"socket_timeout": None, "retry": no_retry, "max_connections": max_connections}
     return {**defaults, **given, "unix_socket_path": path}

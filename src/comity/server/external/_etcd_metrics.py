@@ -25,7 +25,7 @@ def read_gauges(address: str, secure: bool) -> dict[str, int]:
         with closing(_connection(address, secure)) as connection:
             connection.request("GET", "/metrics")
             page = _read_page(connection.getresponse())
-    except (OSError, HTTPException, UnicodeError):  # The last is for a host name with an empty label.
+    except OSError, HTTPException, UnicodeError:  # The last is for a host name with an empty label.
         return {}
     return {name: int(float(value)) for name, value in GAUGE.findall(page)}
 

@@ -2,7 +2,7 @@
 
 They index expressions over the stored rows, so they cover the writes of every release, and hold no data of
 their own. The price is that PostgreSQL no longer makes heap-only (HOT) updates in the table. A column for the
-expiry would keep those, but earlier releases would not fill it.
+expiry would keep those, but the stored rows lack it.
 """
 
 # ruff: noqa: S608  # Only constants, OIDs and names that the server has quoted are formatted into the SQL.

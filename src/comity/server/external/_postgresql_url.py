@@ -73,5 +73,5 @@ def _parse_trusted(url: str) -> dict[str, Any]:
 def _parse_or_raise(url: str, problem: str) -> dict[str, Any]:
     try:
         return conninfo_to_dict(url)
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         raise ValueError(problem) from None

@@ -5,19 +5,16 @@ from __future__ import annotations
 import gzip
 import json
 import ssl
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC
-from email.utils import parsedate_to_datetime
 from http.client import HTTPException, responses
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.parse import urlsplit
 
 from comity.observe.log import error_text
-from comity.server.http_client import post
+from comity.server.http_client import post, retry_after_s
 from comity.server.otlp.protobuf import decode_partial_success, encode_request
 
 TRACES_PATH = "/v1/traces"
@@ -26,8 +23,6 @@ RETRYABLE_STATUSES = (429, 502, 503, 504)
 DEFAULT_TIMEOUT_S = 10.0
 MAX_REPLY_BYTES = 64 << 10
 MAX_MESSAGE_LENGTH = 300
-MAX_RETRY_AFTER_S = 3600.0
-"""A longer `Retry-After` is taken for a mistake, which must not end the export until the next restart."""
 
 
 class Outcome(NamedTuple):
@@ -75,7 +70,7 @@ class Collector:
             text = f"HTTP {error.code} {responses.get(error.code, '')}".strip()
             if error.code not in RETRYABLE_STATUSES:
                 return Outcome(text)
-            return Outcome(text, True, _retry_after_s(error.headers.get("Retry-After", "")))
+            return Outcome(text, True, retry_after_s(error))
         except OSError as error:
             is_untrusted = isinstance(getattr(error, "reason", None), ssl.SSLCertVerificationError)
             return Outcome(error_text(error), is_retryable=not is_untrusted)
@@ -104,16 +99,3 @@ def _accepted(reply: Any, headers: Mapping[str, str]) -> Outcome:
             f"the collector rejected {rejected} spans: {message}".rstrip(": "), False, 0.0, rejected
         )
     return Outcome(message and f"the collector accepted all spans, but warns: {message}", rejected_spans=0)
-
-
-def _retry_after_s(text: str) -> float:
-    """Parse `Retry-After`, which holds seconds or a date. Return 0 if it is invalid."""
-    try:
-        if text.strip().isdecimal():
-            delay_s = float(text)
-        else:
-            date = parsedate_to_datetime(text)
-            delay_s = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - time.time()
-    except (ValueError, OverflowError):
-        return 0.0
-    return min(max(delay_s, 0.0), MAX_RETRY_AFTER_S)

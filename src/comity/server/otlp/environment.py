@@ -133,7 +133,7 @@ class _InvalidError(Exception):
     """A variable has an invalid value, which the message does not contain."""
 
 
-def _one_of(choices: Mapping[str, T]) -> Callable[[str], T]:
+def _one_of[T](choices: Mapping[str, T]) -> Callable[[str], T]:
     def parse(text: str) -> T:
         if text.lower() not in choices:
             raise _InvalidError(f"the supported values are {' and '.join(choices)}")

@@ -12,7 +12,7 @@ from comity.formats.versions import Formats
 from comity.node.control.join_tokens import key_id
 from comity.node.groups.directory_checks import lost_state_rejection
 from comity.server.host_loop import HostLoop
-from comity.server.peers.cluster_key import ClusterKeyFile
+from comity.server.peers.cluster_key import ClusterKeyFile, needs_clear_text
 from comity.server.tls import Tls
 
 
@@ -54,6 +54,7 @@ class PeerAuthenticator:
         """The number of frames dropped because the peer's connection was down or full."""
         self._rejections: dict[int, str] = {}
         """The reason for each peer's last rejection of this node, until it accepts a connection."""
+        self._pending_key_writes = 0
 
     @property
     def announced_key_id(self) -> str:
@@ -73,9 +74,14 @@ class PeerAuthenticator:
         sent that one.
         """
         peers = self.driver.host.peers
-        formats, progress = peers.own_formats, peers.progress_for(peer)
         return msgspec.structs.replace(
-            self._hello, nonce=nonce, peer=self.own_address(), asks=asks, formats=formats, progress=progress
+            self._hello,
+            nonce=nonce,
+            peer=self.own_address(),
+            asks=asks,
+            formats=peers.own_formats,
+            progress=peers.progress_for(peer),
+            encryption=peers.encryption.stated_to(peer),
         )
 
     def check_hello(self, hello: Hello) -> None:
@@ -112,16 +118,24 @@ class PeerAuthenticator:
             forgotten = lost_state_rejection(node) if node in peers.directories.seen_without_data_ns else ""
         return forgotten or (
             f"node {node} no longer presents the cluster key; copy the file cluster.key "
-            "from the data directory of another member into its own"
+            "from the data directory of another member into its own, or, if that is encrypted, the output of "
+            "`comity encryption-keys cluster-key`"
         )
 
     def save_cluster_key(self, text: str) -> None:
         """Save the key that the cluster has agreed on, and start using it once it is durable."""
         secret = self.cluster_key
-        if secret.is_from_settings or secret.text == text:
+        host = self.driver.host
+        in_clear = needs_clear_text(host.context.format, is_new=host.reconciler.cluster_version.is_new)
+        # A replay of the log passes through earlier formats, whose write may still be under way.
+        if secret.is_from_settings or (
+            not self._pending_key_writes and secret.holds(text, in_clear=in_clear)
+        ):
             return
+        self._pending_key_writes += 1
 
         def kept(error: BaseException | None) -> None:
+            self._pending_key_writes -= 1
             if error is None:
                 secret.text = text
                 self.driver.log_event("the cluster's key is known", file=secret.path)
@@ -129,7 +143,7 @@ class PeerAuthenticator:
                 self.driver.log_event("the cluster's key cannot be kept", file=secret.path, error=str(error))
 
         if secret.path:
-            self.driver.run_in_thread(lambda: secret.write(text), kept)
+            self.driver.run_in_thread(lambda: secret.write(text, in_clear=in_clear), kept)
         else:
             kept(None)
 

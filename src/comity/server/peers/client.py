@@ -5,7 +5,7 @@ Each TCP connection carries frames in one direction, after mutual authentication
 counted: the protocols tolerate loss, and a queue would only deliver stale messages.
 
 The node paces and splits its messages itself (`comity.node.runtime.flow`). The buffer limits and the
-splitting here matter only for peers that do not read format 11.
+splitting here are a safety net.
 """
 
 from __future__ import annotations
@@ -216,11 +216,7 @@ class PeerLink:
         self._task = auth.driver.loop.create_task(self._reconnect_forever())
 
     async def _reconnect_forever(self) -> None:
-        """Connect, and reconnect with backoff after any failure.
-
-        This avoids `asyncio.wait_for`, which before Python 3.12 can lose a cancellation that coincides with
-        the result. A closed link would then reconnect forever.
-        """
+        """Connect, and reconnect with backoff after any failure."""
         pause_s = FIRST_RETRY_S
         address = self.address
         while True:
@@ -303,7 +299,7 @@ class PeerLink:
 
         try:
             await connect_to_any(resolved, connect, DIAL_TIMEOUT_S)
-        except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError):
+        except ssl.SSLError, ConnectionResetError, ConnectionAbortedError:
             self._try_plaintext = tls is not None and context is not None and tls.optional
             raise
 

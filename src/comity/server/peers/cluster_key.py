@@ -3,18 +3,33 @@
 The metadata group's first leader generates it and commits it to the log, and every member saves it in its
 data directory. Alternatively the settings name a key file, and then peers without the key are always
 rejected.
+
+An encrypted directory has the key encrypted with its data keys, except while a rollback may need it.
 """
 
 from __future__ import annotations
 
 import os
+from base64 import b64decode, b64encode
+from pathlib import Path
 
+from comity.formats.versions import WITH_ENCRYPTED_CLUSTER_KEY
 from comity.parsing import MAX_KEY_BYTES, read_utf8
+from comity.security.ciphers import Cipher, WrongKeyError
 from comity.server.errors import SettingsError
 from comity.system.files import replace_file
 
 KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32
+ENCRYPTED_PREFIX = "§encrypted ".encode()
+"""It is not ASCII, so no release takes an encrypted file for a key."""
+
+
+def needs_clear_text(cluster_format: int, *, is_new: bool) -> bool:
+    """Return whether a release that reads only a clear key may still open the directory. A new cluster is at
+    the floor for a moment, and its key must not reach the disk in clear text then.
+    """
+    return not is_new and cluster_format < WITH_ENCRYPTED_CLUSTER_KEY
 
 
 class ClusterKeyFile:
@@ -28,23 +43,46 @@ class ClusterKeyFile:
         self.text = _from_settings(file) if file else ""
         self.path = ""
         """The file in which a key received from the cluster is saved; "" if it is not saved."""
+        self._cipher: Cipher | None = None
+        self._is_encrypted = False
 
-    def use_directory(self, directory: str) -> None:
+    def use_directory(self, directory: str, cipher: Cipher | None = None) -> None:
         """Load the key from a data directory and save it there from now on, unless the settings
-        name a file.
+        name a file. `cipher` is that of an encrypted directory.
         """
         if not self.is_from_settings:
-            self.path = os.path.join(directory, KEY_FILE_NAME)
-            self.text = _read_stored(self.path)
+            self.path, self._cipher = os.path.join(directory, KEY_FILE_NAME), cipher
+            self.text = self._read()
+
+    def _read(self) -> str:
+        """Return the saved key, or "" if it is missing or damaged. The metadata log supplies it again."""
+        try:
+            stored = Path(self.path).read_bytes()
+            self._is_encrypted = stored.startswith(ENCRYPTED_PREFIX)
+            if self._is_encrypted and self._cipher is not None:
+                encrypted = b64decode(stored.removeprefix(ENCRYPTED_PREFIX))
+                stored = self._cipher.decrypt(encrypted, KEY_FILE_NAME.encode())
+            text = stored.decode("ascii").strip()
+        except OSError, ValueError, WrongKeyError:
+            return ""
+        return text if len(text) >= MIN_KEY_LENGTH else ""
 
     @property
     def key(self) -> bytes:
         """The key as bytes, for the challenge-response authentication in the peer handshake."""
         return self.text.encode()
 
-    def write(self, text: str) -> None:
+    def holds(self, text: str, *, in_clear: bool) -> bool:
+        """Return whether this key is already saved as `write` would save it."""
+        return self.text == text and self._is_encrypted == (self._cipher is not None and not in_clear)
+
+    def write(self, text: str, *, in_clear: bool = False) -> None:
         """Save the key durably, readable only by this user. Raises `OSError`."""
-        replace_file(self.path, f"{text}\n".encode("ascii"))
+        stored, cipher = f"{text}\n".encode("ascii"), None if in_clear else self._cipher
+        if cipher is not None:
+            stored = ENCRYPTED_PREFIX + b64encode(cipher.encrypt(stored, KEY_FILE_NAME.encode())) + b"\n"
+        replace_file(self.path, stored)
+        self._is_encrypted = cipher is not None
 
 
 def _from_settings(file: str) -> str:
@@ -53,20 +91,13 @@ def _from_settings(file: str) -> str:
     except OSError as error:
         raise SettingsError(f"cluster key file {file} cannot be read: {error.strerror}") from error
     if not text.isascii():
-        raise SettingsError(f"cluster key file {file} cannot be read: it is not ASCII text")
+        raise SettingsError(
+            f"cluster key file {file} cannot be read: it is not ASCII text",
+            "if it comes from an encrypted data directory, use `comity encryption-keys cluster-key` instead",
+        )
     if len(text) < MIN_KEY_LENGTH:
         raise SettingsError(
             f"cluster key file {file} has {len(text)} characters; the minimum is {MIN_KEY_LENGTH}",
             f"generate one with: openssl rand -hex 32 > {file}",
         )
     return text
-
-
-def _read_stored(path: str) -> str:
-    """Return the saved key, or "" if it is missing or damaged. The metadata log then supplies it again."""
-    try:
-        with open(path, encoding="ascii") as file:
-            text = file.read().strip()
-    except (OSError, UnicodeDecodeError):
-        return ""
-    return text if len(text) >= MIN_KEY_LENGTH else ""

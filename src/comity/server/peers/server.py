@@ -151,8 +151,9 @@ class Inbound(asyncio.Protocol):
                 nonce=secrets.token_bytes(NONCE_BYTES),
                 keyed=bool(auth.cluster_key.text),
                 sent=port.has_sent_hello(hello.asks, hello.node),
-                formats=port.driver.host.config.formats,
+                formats=self._host.peers.own_formats,
                 key_id=auth.announced_key_id,
+                data_format=self._host.peers.data_format,
             )
             self.transport.write(encode_challenge(self._challenge))
             return
@@ -195,6 +196,7 @@ class Inbound(asyncio.Protocol):
             hello.formats,
             hello.invitation,
             hello.progress,
+            hello.encryption,
         )
         if refusal == "" and driver.host.context.stemmers is not None:
             refusal = driver.deliver(driver.host.reconciler.stemming.on_handshake, hello.node, hello.can_stem)

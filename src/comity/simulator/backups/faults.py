@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -16,7 +15,6 @@ from comity.simulator.faults.injector import Nemesis
 from comity.simulator.settings import Fault
 from comity.units import DAY_MS, MILLISECOND_NS
 
-T = TypeVar("T")
 _TIMED_FAULTS = (
     *("backup-kill", "backup-power-cut", "backup-restart", "backup-move", "backup-pause"),
     *("backup-clock", "backup-full-disk", "backup-cut-off", "bucket-trouble", "bucket-damage"),
@@ -52,7 +50,7 @@ def plan_step_failures(stream: SeededRng, duration_ms: int) -> Iterator[Fault]:
             yield Fault(at_ms=stream.below(duration_ms * 2 // 3), kind="backup-step", amount=number)
 
 
-def _add(items: list[T], item: T) -> Callable[[], None]:
+def _add[T](items: list[T], item: T) -> Callable[[], None]:
     items.append(item)
     return lambda: items.remove(item) if item in items else None
 

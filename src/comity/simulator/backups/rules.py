@@ -96,7 +96,7 @@ class TargetRules:
         stepped_ms = sum(size_ms for at_ns, size_ms in self._clock_steps if at_ns >= point.at_ns)
         return (self._world.now_ns - point.at_ns) // MILLISECOND_NS + stepped_ms + CAPTURE_MARGIN_MS
 
-    def check_pass(self, start: Pass, *, compacts: bool) -> None:
+    def check_pass(self, start: Pass) -> None:
         """Check that a pass without an error has left nothing that had expired, or was there twice."""
         held = frozenset[Segment]().union(*start.objects.values())
         if self._damaged_ns or len({(each.name.run, each.name.number) for each in held}) < len(held):
@@ -107,7 +107,7 @@ class TargetRules:
         for name, had in left.items():
             if had <= expired:
                 raise ViolationFound("retention", f"{name} has outlived the retention period")
-            if compacts and had <= bundled and not name.endswith(".bundle"):
+            if had <= bundled and not name.endswith(".bundle"):
                 raise ViolationFound("retention", f"{name} has outlived its copy into a bundle")
 
     def _expired(self, start: Pass, held: frozenset[Segment]) -> set[Segment]:

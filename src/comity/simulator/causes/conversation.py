@@ -33,7 +33,7 @@ class Request(NamedTuple):
 
     @property
     def may_need_every_node(self) -> bool:
-        return self.name.startswith(_ON_EVERY_NODE)
+        return self.name.startswith(_ON_EVERY_NODE) or self.name.endswith(b"PUBLISH")
 
     @property
     def may_block(self) -> bool:

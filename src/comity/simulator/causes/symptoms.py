@@ -36,8 +36,10 @@ HELD = Symptom(_FAULTS | _MOVES | Cause.LOAD)
 CONFLICT = Symptom(HELD.anywhere | Cause.CONTENTION)
 DELAY = Symptom(OUTAGE.anywhere | _MOVES | Cause.CONTENTION, on_the_way=AVOIDABLE)
 CLOSED = Symptom(OUTAGE.anywhere | Cause.UPGRADE, on_the_way=AVOIDABLE)
-UNSUBSCRIBED = Symptom(CLOSED.anywhere | Cause.MIGRATION, on_the_way=AVOIDABLE)
-"""A node that adopts a cutover later than others disconnects the subscribers who have missed writes."""
+UNSUBSCRIBED = Symptom(CLOSED.anywhere | Cause.MIGRATION | Cause.SLOW, AVOIDABLE, AVOIDABLE)
+"""A node that adopts a cutover later than others disconnects the subscribers who have missed writes. Messages
+come from any node, so each of its links matters, and so does a paused node that has missed a subscription.
+"""
 
 # fmt: off
 _ERRORS: tuple[tuple[Symptom | None, tuple[str, ...]], ...] = (

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import hiredis
 
 from comity.node import Host
+from comity.node.commands.pubsub.event_relay import REFRESH_NS
 from comity.protocols.raft import RaftCore
 from comity.simulator.causes.conversation import Conversation, Request
 from comity.simulator.causes.sources import Sources, after
@@ -28,6 +30,7 @@ from comity.simulator.errors import Violation
 from comity.simulator.runtime.process import Process
 from comity.simulator.sim_profiles import RAFT
 from comity.simulator.simulation import Simulation
+from comity.store.machine.migration_cursor import REPLACED
 from comity.units import MILLISECOND_NS
 
 UNEXPLAINED = "unexplained"
@@ -68,6 +71,14 @@ class Watch:
         """The latest leader of each group."""
         self._led_until_ns: dict[int, int] = {}
         """When each node was last replaced as the leader of a group."""
+        self._candidacies: dict[str, dict[int, int]] = {}
+        """By the name of a Raft group, the term for which each node has run since the latest election."""
+        self._rivals: dict[int, list[int]] = {}
+        """The nodes that were in a later term when a group's leader was elected. They depose it as soon as
+        they are heard, which their disks or links may delay.
+        """
+        self._restarted_ns: dict[str, int] = {}
+        """When each keyspace's migration last began anew."""
         simulation.nemesis.on_strike = self.sources.on_fault
         simulation.on_further_cluster = lambda other: after(other, "on_log_event", self._on_further_event)
         after(cluster, "send_bytes", self._on_sent)
@@ -114,10 +125,11 @@ class Watch:
         )
         return bool(near) and (needs_any_node or not can_avoid(near, finding.needed, finding.groups))
 
-    def note(self, symptom: Symptom, text: str, node: int, from_ns: int) -> None:
-        """Record a symptom that has taken from `from_ns` until now."""
+    def note(self, symptom: Symptom, text: str, node: int, from_ns: int, rivals: Iterable[int] = ()) -> None:
+        """Record a symptom that has taken from `from_ns` until now, and that `rivals` may have caused."""
         self.sources.check_links()
         needed, groups = self._dependencies(from_ns) if symptom.on_the_way else (set(), set())
+        needed.update(rivals)
         to_ns = self._world.now_ns
         self.findings.append(Finding(symptom, text, node, from_ns, to_ns, frozenset({node, *needed}), groups))
 
@@ -179,11 +191,14 @@ class Watch:
 
     def _on_closed(self, connection: int) -> None:
         conversation = self._conversations.get(connection)
-        if conversation is not None and self._cluster.processes[conversation.node].host is not None:
+        if conversation is not None and (host := self._cluster.processes[conversation.node].host):
             request = conversation.waiting[0] if conversation.waiting else None
             text = f"the node closed a connection during {_shown(request)}"
-            symptom = CLOSED if conversation.is_paired else UNSUBSCRIBED
-            self.note(symptom, text, conversation.node, request.sent_ns if request else self._world.now_ns)
+            symptom, from_ns = CLOSED, request.sent_ns if request else self._world.now_ns
+            if not conversation.is_paired:  # A node first waits for any replica to fill a gap.
+                symptom = UNSUBSCRIBED
+                from_ns = min(from_ns, self._world.now_ns - host.context.request_timeout_ns - REFRESH_NS)
+            self.note(symptom, text, conversation.node, from_ns)
         self._on_ended(connection)
 
     def _on_ended(self, connection: int) -> None:
@@ -200,9 +215,26 @@ class Watch:
         if (symptom := EVENTS.get(event)) is not None:
             has_timed_out = str(fields.get("reason")).startswith("INDETERMINATE no answer")
             from_ns = now_ns - UNPAIRED_NS if has_timed_out else now_ns
+            if fields.get("reason") == REPLACED:
+                from_ns = self._attempt_began_ns(fields["keyspace"])
+            if event == "move begins anew":
+                self._restarted_ns[fields.get("keyspace", "")] = now_ns
             self.note(symptom, f"the node logged '{event}' with {fields}", node, from_ns)
         elif event == "keyspace has a leader" and fields["leader"] == node:
             self._on_elected(node, fields["keyspace"])
+        elif event == "raft.role" and fields["role"] == "CANDIDATE":  # It is logged before the term rises.
+            self._candidacies.setdefault(fields["group"], {})[node] = fields["term"] + 1
+
+    def _attempt_began_ns(self, keyspace: str) -> int:
+        """Return when a migration began its current copy. A flush at any time since has spoiled it: a worker
+        notices that only once its targets are ready, and the controller backs off between restarts.
+        """
+        now_ns = self._world.now_ns
+        moves = (
+            each for each in self.sources.timeline.during(now_ns, now_ns) if each.cause is Cause.MIGRATION
+        )
+        began_ns = min((each.from_ns for each in moves), default=now_ns)
+        return max(began_ns, self._restarted_ns.get(keyspace, 0))
 
     def _on_further_event(self, node: int, event: str, /, **fields: Any) -> None:
         """Handle an event of another cluster, whose causes are not recorded."""
@@ -216,9 +248,13 @@ class Watch:
         for group in groups[-1:]:
             if former := self._leaders.get(group.number):
                 symptom = ELECTION if isinstance(group.core, RaftCore) else NEW_VIEW
-                self.note(symptom, f"the node replaced node {former} as the leader of {name}", node, now_ns)
+                text = f"the node replaced node {former} as the leader of {name}"
+                self.note(symptom, text, node, now_ns, self._rivals.get(group.number, ()))
                 self._led_until_ns[former] = now_ns
             self._leaders[group.number] = node
+            if isinstance(group.core, RaftCore):
+                terms = self._candidacies.pop(name, {})
+                self._rivals[group.number] = [each for each in terms if terms[each] > group.core.term]
 
 
 def _shown(request: Request | None) -> str:

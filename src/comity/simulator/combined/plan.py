@@ -53,7 +53,6 @@ class _Features:
         self._swapped = "1 2" if self._named else stream.pick(("0 1", "1 2"))
 
     def setup(self) -> Iterator[str]:
-        yield "CONFIG SET flushall-keyspaces yes"
         for home in self._homes + self._leaderless:
             if home[0]:
                 yield f"SELECT {home[0]}"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from comity.keyspaces.destructive_events import log_of
 from comity.node.runtime.messages.backup import CHECK_TARGET
+from comity.replica import NEVER
 from comity.simulator.backups.faults import BackupNemesis
 from comity.simulator.backups.links import Window
 from comity.simulator.backups.site import BackupSite
@@ -40,7 +41,6 @@ class CombinedSimulation(Simulation):
         self.nemesis = BackupNemesis(self.site)
         commands = (*self._plan.setup, *(each.command for each in self._plan.actions))
         self.history = History(
-            is_named=any("CREATE t " in each for each in self._plan.setup),
             has_gossip=any("gossip" in each for each in commands),
         )
         self._operator, self._threads = Operator(self), Threads(self.world)
@@ -67,7 +67,12 @@ class CombinedSimulation(Simulation):
     def _prepare(self) -> None:
         for command in self._plan.setup:
             self._await(command, partial(self._client.insist, 0, [command.split()]))
+        self._operator.extend_deadline()
         self._operator.wait_for_rest()
+        self._client.note_format()
+        if self.history.marks_since.to_ns == NEVER:
+            created = (each.split()[2] for each in self._plan.setup if each.startswith("KEYSPACE CREATE"))
+            self.history.spared_at_first = frozenset(created)
         self.world.after(self._plan.backup.start_ms * MILLISECOND_NS, self.site.start)
 
     def _schedule(self, operations: Sequence[Operation], began_ns: int) -> None:

@@ -22,10 +22,14 @@ from comity.simulator.commands.steps import (
     without_once,
 )
 from comity.simulator.commands.values import ALL
+from comity.store.commands.objects import IDLE_TIME_NOT_TRACKED
 from comity.store.types.elements import format_double
 
 CLOCK_SLACK_S = 1000
 """How far two clocks may be apart. Generated TTLs are further apart than this, or absolute."""
+
+MIN_JUMPED_REVISION = 10**9
+"""A revision that has jumped to the time in microseconds is higher, and any other number is lower."""
 
 _SPELLED_SCORE = re.compile(rb"-0|-?\d+(\.\d+)?e[+-]\d+|-?(?=[\d.]{17})\d+(\.\d+)?")
 ERRORS = "(errors)"
@@ -166,6 +170,12 @@ def _with_plain_scores(reply: Reply) -> Reply:
     return reply._replace(text=format_double(float(reply.text))) if is_score else reply
 
 
+def _without_jumps(words: Words, reply: Reply) -> Reply:
+    if reply.kind == ":" and int(reply.text) >= MIN_JUMPED_REVISION:
+        return _HIDDEN
+    return reply._replace(items=tuple(_without_jumps(words, item) for item in reply.items))
+
+
 def _only_type(words: Words, reply: Reply) -> object:
     return reply.kind
 
@@ -233,6 +243,11 @@ ALLOWED = (
         "XADD",
         lambda words, got, wanted: b"*" in words and got.kind == wanted.kind,
         "The ID generated for `*` depends on the server's clock.",
+    ),
+    Difference(
+        " ".join(name for name, entry in DATA_COMMANDS.items() if entry.group == "revmap"),
+        _after(_without_jumps),
+        "After a jump, the revisions of a map depend on the server's clock.",
     ),
     Difference("LCS XINFO", _after(_with_sorted_map), "The order of a RESP3 map is unspecified."),
     Difference("XPENDING", _after(_without_idle_times), "Idle times depend on the server's clock."),
@@ -305,6 +320,8 @@ def _compare(
         return None
     if got.kind == wanted.kind == "-" and not _BUG.search(got.text + wanted.text):
         name = ERRORS.encode()
+    elif name == b"OBJECT" and got.text == IDLE_TIME_NOT_TRACKED and wanted.kind == ":":
+        return None  # Redis always tracks it.
     elif "-" in (got.kind, wanted.kind):
         return Mismatch(words, got, wanted)
     elif name == b"EXEC":

@@ -80,7 +80,7 @@ class Documents:
         random = self._random
         suitable = [paths for prefix, paths in _PATHS_BY_PREFIX.items() if command.startswith(prefix)]
         self._latest = random.pick(suitable[0] if suitable and random.chance(0.85) else _ANY_PATHS)
-        if self._features.searches and not self._features.upgrades and random.chance(0.15):
+        if self._features.searches and random.chance(0.15):
             self._latest = random.pick(_REGEX_PATHS)
         return random.pick(_MALFORMED_PATHS) if self._is_invalid() else self._latest
 

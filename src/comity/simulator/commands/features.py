@@ -61,8 +61,11 @@ class Features(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def draw(cls, random: SeededRng, prefixes: tuple[str, ...] = ("",), scale: int = 10) -> Features:
-        """Return a random subset of the features, with some of `prefixes`, but no JSON and no searches."""
-        choices = [kind for kind in (*KEY_LETTERS, *MIXED_TYPES, "list", "string") if kind != "json"]
+        """Return a random subset of the features, with some of `prefixes`, but no JSON, no revisioned maps
+        and no searches.
+        """
+        kinds = (*KEY_LETTERS, *MIXED_TYPES, "list", "string")
+        choices = [kind for kind in kinds if kind not in ("json", "revmap")]
         types = random.shuffled(choices)[: random.pick((1, 1, 2, 3, 8))]
         return cls(
             types=tuple(sorted(set(types))),

@@ -46,6 +46,13 @@ _REFERENCES = "[KEEPREF|DELREF|ACKED]"
 _BLOOM_ERROR = "{0.01|0.2|0.00001}"
 _BLOOM_CAPACITY = "{count|count|100000}"
 """A small filter soon grows or fills up, and a large one has many rows."""
+_SPAN = "name [TO name|PREFIX]"
+_PUT = "name value [LEASE lease-id] [KEEPVALUE] [KEEPLEASE] [PREV]"
+_CONDITIONS = (
+    f"[{{{{IF}} {_SPAN} {{{{VALUE}} relation value|{{VERSION|CREATE|MOD|LEASE}} relation revision}}}}...]"
+)
+_MAP_READS = f"{{{{RANGE}} {_SPAN} [REV revision]}}..."
+_MAP_WRITES = f"{{{{PUT}} {_PUT}|{{DELETE}} {_SPAN} [PREV]|{{TXN}} {{THEN}} {_MAP_READS} {{END}}}}..."
 _RANGES = "start stop [REV]|min max BYSCORE [REV] [LIMIT offset count]"
 
 _REPLACED = {
@@ -117,6 +124,19 @@ _REPLACED = {
     "BF.SCANDUMP": "key {0|1|9|137000}",
     "BF.LOADCHUNK": "key {1|6|9|4099} value",
     "JSON.DEBUG": "{MEMORY} key [path]",
+    "REV.PUT": f"key {_PUT}",
+    "REV.MPUT": "key name value [name value]",
+    "REV.TXN": f"key {_CONDITIONS} [{{THEN}} {_MAP_WRITES}] [{{ELSE}} {_MAP_WRITES}]",
+    "REV.TXN_RO": f"key {_CONDITIONS} [{{THEN}} {_MAP_READS}] [{{ELSE}} {_MAP_READS}]",
+    "REV.EVENTS": (
+        f"key revision [{{NAME}} {_SPAN}] [PREV] [BYTES page-bytes] [CURSOR page-cursor] [BLOCK block-ms]"
+    ),
+    "REV.LOAD": (
+        "key {BEGIN|EDIT|{NAMES} name value 1 2 1 lease-id|{LEASES} lease-id 60|{DELETE} name"
+        "|{REVOKE} lease-id|{END} 0 -1|{END} 0 -1|{END} 0 -1|{END} 0 1}"
+    ),
+    "REV.GRANT": "key {5|60} ID lease-id",
+    "REV.TICK": "key [{AFTER} 0 0]",  # If the lease clock ran, the log's time could restart leases.
 }
 
 _SPECIAL = {
@@ -152,6 +172,7 @@ KEY_LETTERS = {
     "one-member": "o",
     "clock-ids": "c",
     "json": "j",
+    "revmap": "r",
 }
 """The data types, and the letter with which their keys start."""
 MIXED_TYPES = ("string", "bitmap", "hash", "list", "set", "sorted-set", "stream", "bf", "json")
@@ -194,6 +215,7 @@ FILLING = {
         "XGROUP CREATE key group 0 MKSTREAM; XREADGROUP {GROUP} group consumer [COUNT count] {STREAMS} key >",
         "bf": f"BF.INSERT key {{CAPACITY}} {_BLOOM_CAPACITY} {{ITEMS}} element...; BF.ADD key element",
         "json": "JSON.SET key $ document; JSON.SET key $ document; JSON.SET key path json",
+        "revmap": "REV.OPEN key cluster-id 0 NEW; REV.PUT key name value; REV.GRANT key 60 ID lease-id",
         "geo": "GEOADD key {longitude latitude member}...",
         "hyperloglog": "PFADD key element...",
     }.items()
@@ -217,6 +239,7 @@ OWN_READS = {
     "equal-scores": READS["sorted-set"] + READS["list"],
     "one-member": READS["set"],
     "clock-ids": ("XLEN {}",),
+    "revmap": ("REV.RANGE {} \0 TO \0", "REV.LEASES {}"),
 }
 
 SCANNING = parse(

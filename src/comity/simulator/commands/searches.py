@@ -60,16 +60,13 @@ class Searches:
     def setup(self, share: float) -> Step:
         """Return a step that writes a share of the documents and creates the indexes, in each database."""
         random, steps = self._random, list[Step]()
-        if self._features.analysis != "plain":
+        if self._features.analysis != "redis":
             steps.append(command("CONFIG", "SET", "comity-search-analysis", self._features.analysis))
         for database in reversed(range(self._features.databases)):
             keys = [(kind, key) for kind in self._kinds for key in self._features.keys(kind)]
             writes = [self._whole(kind, key) for kind, key in keys if random.chance(share)]
             steps += [command("SELECT", database), *writes]
-            if self._features.upgrades:
-                steps += map(self._released_index, INDEXES)
-            else:
-                steps += [*map(self._index, INDEXES), command("FT.ALIASUPDATE", ALIAS, INDEXES[0])]
+            steps += [*map(self._index, INDEXES), command("FT.ALIASUPDATE", ALIAS, INDEXES[0])]
         return Pipeline(tuple(steps))
 
     def write(self) -> Step:
@@ -190,10 +187,10 @@ class Searches:
         option = "" if analysis == self._features.analysis else f"ANALYSIS {analysis}"
         if analysis == "redis" and random.chance(0.3):
             option = "LANGUAGE english"
-        index = self._released_index(name)
+        index = self._plain_index(name)
         return replace(index, analysis=analysis, analysis_option=option, has_extras=random.chance(0.5))
 
-    def _released_index(self, name: str) -> CreateIndex:
+    def _plain_index(self, name: str) -> CreateIndex:
         """Return an index of all keys, of those of one type, or of all but two of those."""
         random, features = self._random, self._features
         kind = random.pick(self._kinds)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,8 +18,6 @@ from comity.simulator.commands.steps import (
     Transaction,
 )
 
-T = TypeVar("T")
-
 _SHOWN_WORDS = 16
 
 
@@ -32,7 +29,7 @@ def smaller(steps: Sequence[Step]) -> Iterator[list[Step]]:
             yield [*steps[:at], *simpler, *steps[at + 1 :]]
 
 
-def _shorter(items: Sequence[T]) -> Iterator[list[T]]:
+def _shorter[T](items: Sequence[T]) -> Iterator[list[T]]:
     size = len(items) // 2
     while size:
         for at in reversed(range(0, len(items), size)):

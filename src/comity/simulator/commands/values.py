@@ -68,6 +68,14 @@ _TABLE: tuple[tuple[str, tuple[object, ...], tuple[object, ...]], ...] = (
     ("min-idle-time", (0, 0, 0, 10**7), ("x",)),
     ("idle-ms", (0, 10**8), ("x",)),
     ("indent newline space", (" ", "\n", ""), ()),
+    ("name range-end", ("a", "ab", "b", "c", "\0"), ("",)),
+    ("revision min-mod max-mod min-create max-create", (0, 1, 2, 3, 5), (-1, "x")),
+    ("lease-id", (1, 1, 2, -1), ("x",)),
+    ("relation", ("=", "=", "!=", "<", ">"), ("x",)),
+    ("sort-field", ("NAME", "VALUE", "CREATE", "MOD", "VERSION"), ("x",)),
+    ("page-bytes", (1 << 24,), (0, "x")),
+    ("page-cursor", ("",), ("x",)),
+    ("cluster-id", ("c", "c", "c", "d"), ()),
     ("short-ms", (SHORT_TTL_MS,), ()),
 )
 _CHOICES = {name: (usual, unusual) for names, usual, unusual in _TABLE for name in names.split()}

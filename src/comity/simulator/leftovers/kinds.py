@@ -129,6 +129,7 @@ KINDS = (
     # Requests
     Kind("pending requests", REQUEST_S, _node(
         "clients.parked.late._requests client_commands.queries._pending local_commands._sliced._waiting "
+        "coordinator.revocable.unconfirmed coordinator.revocable._inquiries_ns "
         "pipelines._running scatter_gather._stoppable long_scripts._scripts "
         "context.task_callbacks context.disk_reads._waiting context.timeout_extension._waits "
         "blocked_clients.writes_in_flight recorder.repeats._queries")),
@@ -163,12 +164,14 @@ KINDS = (
         "machine.context.txns.votes machine.context.txns._writers machine.context.txns._readers")),
     Kind("transactions", REQUEST_S, _node(
         "coordinator.core.transactions coordinator.core.requests coordinator._wait_queue.waiting "
-        "coordinator._wait_queue._reserved_keys coordinator._batches_holding_locks coordinator.claims._own")),
+        "coordinator._wait_queue._reserved_keys coordinator._batches_holding_locks coordinator.claims._own "
+        "coordinator.claims._locking coordinator._wait_queue._unavailable_ns")),
     Kind("transactions", REQUEST_S, _each("speculator._queues", "in_flight incoming deferred")),
     # A peer's last claims have a fixed limit, and stay until this node's next transaction.
     Kind("claims and holds", MINUTES_S, _node(
         "coordinator.late_steps._steps long_scripts.statuses._script_holds "
-        "long_scripts.statuses._transaction_holds")),
+        "long_scripts.statuses._transaction_holds long_scripts.statuses._read_holds "
+        "write_holds._waiting key_count_router._paused")),
     Kind("outcomes of transactions", MINUTES_S, _logs(
         "machine.context.txns.outcomes machine.context.txns.replies machine.context.txns._reply_bytes")),
     # Migrations and dropped keyspaces

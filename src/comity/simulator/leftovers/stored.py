@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 from comity.node import Host
 from comity.node.groups.external import layout as backend_layout
@@ -18,8 +17,6 @@ from comity.store.persistence.meta import decode_meta
 from comity.store.values.records import decode_cell, split_record
 from comity.store.values.value import Value
 
-T = TypeVar("T")
-
 HOUR_MS = 3_600_000
 SLACK_MS = 60_000
 """State is overdue this long after its time. The nodes' clocks differ, and they clean up periodically."""
@@ -31,7 +28,7 @@ def host_of(process: Process) -> Host:
     return process.host
 
 
-def replicas(process: Process, kind: type[T]) -> list[T]:
+def replicas[T](process: Process, kind: type[T]) -> list[T]:
     """Return the node's replicas of a kind. One that has left its group is kept while the group exists."""
     host = host_of(process)
     groups = host.metadata_group.catalogue.keyspaces.values()

@@ -15,6 +15,9 @@ HASH_FIELDS = 100
 FIELD_BYTES = 60
 OWN_KEYS = 4
 """The number of keys that a client of the kind "set" overwrites."""
+HOT_PAIRS = 4
+"""The number of pairs of keys that the clients of the kind "hot" share. Those of a pair are always equal."""
+WRITE_SCRIPT = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end"
 READ_SCRIPT = "local all = {} for at, key in ipairs(KEYS) do all[at] = redis.call('GET', key) end return all"
 
 
@@ -56,7 +59,28 @@ class Commands:
             case "hash":
                 number, field = self._stream.below(self._load.stored_hashes), self._stream.below(HASH_FIELDS)
                 request = self.set_fields(number, [field]) if is_odd else self.read_hash(number)
+            case "hot":
+                request = self._on_hot_keys(size)
         return request
+
+    def _on_hot_keys(self, pairs: int) -> Request:
+        """Return a transaction on some of the hot pairs. Half of the writes have a request ID."""
+        stream, value = self._stream, f"{self._own_key}-{self._count}"
+        numbers = [stream.below(HOT_PAIRS) for _ in range(pairs)]
+        keys = [f"{self._prefix}{side}{number}" for number in numbers for side in ("left", "right")]
+
+        def check(outcome: str, values: list[str | None]) -> None:
+            if outcome == "ok" and values[::2] != values[1::2]:
+                raise ViolationFound("data", f"a read of the pairs {keys} returned {values}")
+
+        if stream.chance(0.25):
+            return Request(["MGET", *keys], check)
+        once = ("CLIENT", "ONCE", self._own_key, self._count) if stream.chance(0.5) else ()
+        if stream.chance(0.25):
+            return Request(["EVAL", WRITE_SCRIPT, len(keys), *keys, value])
+        if stream.chance(0.3):
+            return Request([*once, "DEL", *keys])
+        return Request([*once, "MSET", *(word for key in keys for word in (key, value))])
 
     def stored_key(self, number: int) -> str:
         return f"{self._prefix}stored{number}"

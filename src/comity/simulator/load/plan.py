@@ -30,12 +30,13 @@ CATCH_UP_FACTOR = 3
 """A replica may take this many times as long as its data needs on the bandwidth that the writes leave."""
 
 
-def load_case(seed: int, protocol: str = "raft", theme: str = "") -> Case:
+def load_case(seed: int, protocol: str = "raft", theme: str = "", *, is_varied: bool = False) -> Case:
     """Return the load part of a seed. Consecutive seeds take the `THEMES` in turn, unless one is given, as
-    for a mutant. Only the former may have several shards, users, or a partition in place of a crash.
+    for a mutant. The latter needs `is_varied` to draw several shards, users, or a partition for a crash.
     """
-    is_varied = not theme
-    theme = theme or list(THEMES)[seed % len(THEMES)]
+    is_varied = is_varied or not theme
+    # Each round begins one theme later, so that every fourth seed reaches them all too.
+    theme = theme or list(THEMES)[(seed + seed // len(THEMES)) % len(THEMES)]
     settings = _draw_settings(SeededRng(seed, "load hardware"), protocol)
     case = Case(seed=seed, protocol=protocol, nodes=NODES, duration_ms=DURATION_MS, settings=settings)
     planner = _Planner(case, theme)
@@ -103,7 +104,7 @@ class _Planner:
         self.load = replace(self.load, stored_keys=keys, stored_hashes=hashes)
 
     def vary(self, stream: SeededRng) -> None:
-        self.load = replace(self.load, shards=stream.pick((1, 1, 1, 3)))
+        self.load = replace(self.load, shards=max(self.load.shards, stream.pick((1, 1, 1, 3))))
         if stream.chance(0.3):
             node = self.load.traffic[-1].node % NODES + 1  # The writer must stay with the majority.
             partitions = tuple(replace(fault, kind="isolate", nodes=(node,)) for fault in self.case.faults)
@@ -160,6 +161,19 @@ class _Planner:
     def overload(self) -> None:
         self._burst(work_s=self._stream.pick((8, 12)), clients=self._stream.pick((4, 16, 24)))
 
+    def hot_keys(self) -> None:
+        """The clients of all nodes run transactions on a few keys in several shards. A request may wait
+        for dozens of round trips, so the longest are left out.
+        """
+        settings, limit_us = self.case.settings, ROUND_TRIPS_MS[1] * 500
+        latencies_us = tuple(tuple(min(each, limit_us) for each in row) for row in settings.latencies_us)
+        self.case = replace(self.case, settings=replace(settings, latencies_us=latencies_us))
+        clients, pairs = self._stream.pick((16, 20)), self._stream.pick((1, 1, 2))
+        hot = [
+            Traffic(kind="hot", node=at + 1, clients=clients, size=pairs, every_ms=50) for at in range(NODES)
+        ]
+        self.load = replace(self.load, traffic=(*self.load.traffic, *hot), shards=4)
+
     def mixed(self) -> None:
         """Half of the capacity in reads and writes of cold and expiring keys, and a burst on top."""
         self._store(600, hashes=4)
@@ -179,4 +193,5 @@ THEMES: dict[str, Callable[[_Planner], None]] = {
     "eviction": _Planner.eviction,
     "overload": _Planner.overload,
     "mixed": _Planner.mixed,
+    "hot-keys": _Planner.hot_keys,
 }

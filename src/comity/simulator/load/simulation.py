@@ -79,7 +79,7 @@ class LoadSimulation(Simulation):
         client = RequestClient(self.cluster, traffic.node, checks.on_error)
         commands = self._commands(f"{traffic.kind}{len(self._load_clients)}")
         self._load_clients.append(client)
-        is_light = traffic.kind == "light"
+        is_light = traffic.kind in ("light", "hot")
         if is_light:
             self._light_clients.append(client)
 

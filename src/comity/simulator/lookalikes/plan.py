@@ -90,6 +90,7 @@ def lookalike_case(seed: int) -> Case:
             behind = node if node in VOTERS else stream.pick(VOTERS)
             links = [(voter, behind) for voter in VOTERS if voter != behind]
             faults += [Fault(at_ms=at_ms, kind="one-way", nodes=link, duration_ms=LAG_MS) for link in links]
+    pairs.append(_read_in_parts(SeededRng(seed, "lookalikes in parts"), len(pairs) * PAIR_MS))
     settings = Settings(
         gateways=(GATEWAY,),
         collect_us=100,
@@ -105,6 +106,13 @@ def lookalike_case(seed: int) -> Case:
         faults=tuple(faults),
         lookalikes=tuple(pairs),
     )
+
+
+def _read_in_parts(stream: SeededRng, at_ms: int) -> LookalikePair:
+    """Return reads that cannot be atomic, because one key has no log. A voter reads the others directly."""
+    usual = Lookalike(request=f"MGET @a @none {KEYED}absent", keyspace=stream.pick((DEFAULT, SHARDED)))
+    first, second = stream.shuffled([_varied(usual, "protocol"), usual])
+    return LookalikePair(at_ms=at_ms, node=stream.pick(VOTERS), sides=(first, second))
 
 
 def _varied(usual: Lookalike, respect: str) -> Lookalike:

@@ -94,6 +94,8 @@ class ProcessLink(BackendLink):
         super().__init__(world, seed)
         self.engine = self._backend = backend
         self.is_cut = False
+        self.has_failed = False
+        """Whether a call has failed since the last rest."""
         self._watch: dict[str, int] = {}
 
     def send(self, call: EngineCall, deliver: Callable[..., None], *, faulty: bool, mode: str = "") -> None:
@@ -105,6 +107,7 @@ class ProcessLink(BackendLink):
 
         def failed(error: EngineError) -> None:
             self._watch = {}  # A watch ends with its connection, so a late call takes no changes away.
+            self.has_failed = True
             call.failed(error)
 
         if self.is_cut:

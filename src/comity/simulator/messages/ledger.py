@@ -17,7 +17,7 @@ class Publications:
     failed: set[int] = field(default_factory=set)
     """The numbers of those whose command has failed, or has lost its connection."""
     may_lose_last: bool = False
-    """Whether the process has ended in a way that lets its last messages vanish without notice."""
+    """Whether the process has ended while the backend could not store its last messages."""
 
     def add(self, size_bytes: int) -> str:
         """Return the text of the next message. Any piece of it tells the message to which it belongs."""

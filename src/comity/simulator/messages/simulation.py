@@ -167,7 +167,8 @@ class MessageSimulation(Simulation):
             self.world.run_until(self.world.now_ns + 2 * restore_check.ROUND_INTERVAL_NS)
             victim.writer.send([Request(("SET", key, f"last of {victim.name}")) for key in KEYS])
             self._wait_up_to(WORK_NS, lambda: not victim.writer.unanswered)
-        victim.is_running, victim.publications.may_lose_last = False, True
+        victim.is_running = False
+        victim.publications.may_lose_last = victim.link.has_failed or self.ledger.allows_gaps
         victim.process.crash()
 
     def _cut_briefly(self, victim: Application) -> None:
@@ -221,7 +222,7 @@ class MessageSimulation(Simulation):
         count = [CHANNEL, len(self._running)]
         self._expect("message", lambda each: self._mismatch(each, count, "PUBSUB", "NUMSUB", CHANNEL))
         for each in self._running:
-            each.cluster.healed = False
+            each.cluster.healed = each.link.has_failed = False
 
     # -- traffic
 

@@ -22,7 +22,7 @@ from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
 from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
-from comity.simulator.model.indexes import INDEX_EXISTS, is_on_indexes, is_too_new
+from comity.simulator.model.indexes import INDEX_EXISTS, is_on_indexes
 from comity.simulator.model.server import (
     ERROR,
     FLUSHES,
@@ -74,8 +74,8 @@ class Action:
     reply: bytes | None
     """None if the outcome is unknown: the action happens at any later time, or never."""
     kind: Kind = Kind.REQUEST
-    shard: Hashable = None
-    """The shard of a plain command, which does not wait for the other shards' commands in its pipeline."""
+    is_plain: bool = False
+    """Whether it is one command in one shard, and no script."""
     watches: list[Action] = field(default_factory=list)
     scan: FullScan | None = None
 
@@ -124,12 +124,7 @@ def _may_write(words: Words) -> bool:
 
 def actions_of(history: RoundHistory) -> list[Action]:
     """Return the actions of all connections, each connection's in order. Raise `WrongReply`."""
-    keys = {key for key in (*history.before, *history.after) if key[0] > LIBRARIES}
-    databases = {key[0] for key in keys} | {0}
-    words = {word for each in history.connections for exchange in each.exchanges for word in exchange.words}
-    databases.update(number for word in words if len(word) == 1 and (number := parse_database(word)))
-    keys.update((database, word) for database in databases for word in words if 1 < len(word) < 20)
-    actions = [action for each in history.connections for action in _Session(history, each, keys).actions()]
+    actions = [action for each in history.connections for action in _Session(history, each).actions()]
     protocols = {(action.request.once, action.request.protocol) for action in actions if action.request.once}
     for action in actions:
         if {(action.request.once, 2), (action.request.once, 3)} <= protocols:
@@ -140,11 +135,9 @@ def actions_of(history: RoundHistory) -> list[Action]:
 class _Session:
     """The state of one connection, as Redis keeps it."""
 
-    def __init__(self, history: RoundHistory, connection: ConnectionHistory, keys: set[Key]) -> None:
+    def __init__(self, history: RoundHistory, connection: ConnectionHistory) -> None:
         self._history = history
         self._connection = connection
-        self._keys = keys
-        """At least the keys that can exist during the round."""
         self._state = Request(())
         self._queued: list[Words] | None = None
         self._has_failed = False
@@ -190,8 +183,6 @@ class _Session:
         if not error and rules.is_full and needs_memory(inner) and (is_oom or not has_written_nothing):
             error = OUT_OF_MEMORY
         is_refused = reply is not None and allowed.is_refusal(reply, causes)
-        if allowed.UPGRADE in causes and reply and reply[:1] == b"-":
-            is_refused |= is_too_new(self._history.searches, words, reply)
         if error or is_refused:
             if error and not is_refused:
                 self._expect(error)
@@ -283,11 +274,8 @@ class _Session:
         kind: Kind = Kind.REQUEST,
         is_transaction: bool = False,
         once: bytes = b"",
-        flushed: frozenset[Key] | None = None,
     ) -> Action:
-        request = self._state._replace(
-            commands=commands, is_transaction=is_transaction, once=once, flushed=flushed
-        )
+        request = self._state._replace(commands=commands, is_transaction=is_transaction, once=once)
         self._actions.append(Action(self._connection, self._exchange, request, reply, kind))
         return self._actions[-1]
 
@@ -302,9 +290,11 @@ class _Session:
 
     def _may_run_in_parts(self, name: bytes) -> bool:
         """Return whether each shard may execute its keys of a command at another instant."""
-        if allowed.BACKEND in self._history.causes:
-            return name in _SUMMED or name in _GATHERED
-        return name == b"JSON.MGET"
+        return allowed.BACKEND in self._history.causes and (name in _SUMMED or name in _GATHERED)
+
+    def _may_list_in_parts(self, name: bytes) -> bool:
+        causes = self._history.causes
+        return allowed.BACKEND in causes or (allowed.SHARDS in causes and name != b"KEYS")
 
     def _add_command(self, words: Words, reply: bytes | None) -> None:
         """Add a command, in parts if it is not atomic across shards."""
@@ -318,14 +308,6 @@ class _Session:
             positions.setdefault(shard_of((database, key)), []).append(position)
         if inner is not words:
             action = self._add([inner], reply, once=b" ".join(words[2:4]))
-        elif name in FLUSHES and is_valid:
-            shards: dict[Hashable, set[Key]] = {}
-            for each in sorted(self._keys):
-                if name == b"FLUSHALL" or each[0] == database:
-                    shards.setdefault((each[0], shard_of(each)), set()).add(each)
-            for covered in shards.values():
-                self._add([words], reply, flushed=frozenset(covered))
-            return
         elif len(positions) > 1 and self._may_run_in_parts(name):
             for part in positions.values():
                 commands = [[name, *(keys[at] for at in part), *inner[1 + len(keys) :]]]
@@ -334,15 +316,14 @@ class _Session:
                 else:
                     self._add(commands, reply and resp.array([split_array(reply)[at] for at in part]))
             return
-        elif name in LISTINGS and not self._history.causes.isdisjoint({allowed.SHARDS, allowed.BACKEND}):
+        elif name in LISTINGS and self._may_list_in_parts(name):
             action = self._add([words], reply, Kind.LISTING)
         else:
             if name == b"XREADGROUP" and b"BLOCK" in words and is_valid:
                 for key in keys:  # As in Redis, its consumer exists while it is blocked.
                     self._add([[b"XGROUP", b"CREATECONSUMER", key, *words[2:4]]], None)
             action = self._add([_without_dollars(words, reply)], reply)
-        if len(positions) == 1 and not has_flag(inner, "script"):
-            (action.shard,) = positions
+        action.is_plain = len(positions) == 1 and not has_flag(inner, "script")
 
 
 def _without_dollars(words: Words, reply: bytes | None) -> Words:

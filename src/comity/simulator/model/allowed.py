@@ -3,18 +3,15 @@
 `generated.differences` says how two replies may differ. This module has the errors that mean "not executed"
 or "unknown". The manual's other differences are in the steps of the model that they concern:
 
-- Across shards, JSON.MGET, flushes and listings are not atomic, and a pipeline's plain commands may overtake
-  each other. Nor is FLUSHALL atomic across databases, or MGET, EXISTS, TOUCH, DEL and UNLINK across the
-  shards of an external backend. See `actions`.
+- Across shards, SCAN, DBSIZE and RANDOMKEY are not atomic. Nor are MGET, JSON.MGET, EXISTS, TOUCH,
+  DEL and UNLINK across the shards of an external backend. See `actions`.
 - A search reads each shard at one instant, but not all at the same one. See `full_scan`.
 - An aggregation reads a shard in batches, and scores may use earlier statistics. See `scans`.
 - A command that overlaps the creation or removal of an index may find it or not. See `indexes`.
 - FT.DROPINDEX DD is atomic only for each key, and ends early if the index is dropped. See `scans`.
 - EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several
   groups, it may also notice a change of consumer groups. See `search`.
-- Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.
-- A listing of an external backend is atomic only in a transaction or script. See `actions`. A script's
-  listing leaves out such a keyspace, unless it covers no other. See `server`.
+- A listing of an external backend is atomic only in a transaction or script. See `actions`.
 - Each database has its own `maxmemory`, so one that does not exist yet is not full. See `actions`.
 """
 
@@ -22,12 +19,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from comity.formats.versions import REQUIRES_FINALIZE
 from comity.simulator.commands.steps import Words, without_once
-from comity.simulator.model.data import Data
-
-EXPIRY_LAG_MS = 100
-"""How long after its end a TTL may still be waiting for the log entry that expires it."""
 
 FAULTS = "faults"
 """Nodes, links or disks fail."""
@@ -99,13 +91,8 @@ REFUSALS = (
     Refusal(b"BUSY comity is busy", (KILLS, LONG_SCRIPTS)),
     Refusal(b"Script killed by user", (KILLS,)),
     Refusal(b"NOSCRIPT ", (RESTARTS,)),
-    Refusal(b"CROSSSLOT a command on all keys is allowed in no", (UPGRADE,)),
-    Refusal(b"CROSSSLOT Keys in request", (UPGRADE,)),
-    Refusal(b"cannot be in a transaction with CLIENT ONCE", (UPGRADE,)),
     Refusal(b"CLUSTERDOWN ", (BACKEND_FAULTS,)),
     Refusal(b"an earlier WATCH failed", (BACKEND_FAULTS, SMALL_BACKEND, BASIC_BACKEND)),
-    Refusal(b"an earlier WATCH failed", (BACKEND, UPGRADE), needs_all=True),
-    Refusal(REQUIRES_FINALIZE.encode(), (BACKEND, UPGRADE), needs_all=True),
     Refusal(b"is in an external backend, so it takes part in no", (SHARDS,)),
     Refusal(b"CROSSSLOT Keys in request", (BACKEND, SHARDS), needs_all=True),
     Refusal(b"rows that the backend reads or changes atomically", (SMALL_BACKEND,)),
@@ -158,12 +145,3 @@ class Patience(NamedTuple):
             return None
         deadline_ns = self.pop_deadline_ns if may_block else self.deadline_ns
         return "before its deadline" if waited_ns * FASTEST_CLOCK < deadline_ns else None
-
-
-def earliest_ms(clock_ms: int, data: Data) -> int:
-    """Return the earliest time that a request may see in a round that begins at `clock_ms` with `data`.
-
-    A follower returns a key until the log has expired it, which takes the leader's timer and one commit.
-    """
-    ends_ms = (stored.expires_ms for stored in data.values())
-    return min([clock_ms, *(end_ms - 1 for end_ms in ends_ms if end_ms > clock_ms - EXPIRY_LAG_MS)])

@@ -7,7 +7,7 @@ from functools import cache
 from itertools import islice
 
 from comity.simulator.commands.differences import mismatch
-from comity.simulator.commands.forms import READS
+from comity.simulator.commands.forms import OWN_READS, READS
 from comity.simulator.commands.replies import parse
 from comity.simulator.commands.steps import Words
 from comity.simulator.model.allowed import BACKEND
@@ -18,7 +18,10 @@ from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.values.value import KINDS
 
 _CLOCK_ID_DIGITS = 13
-_READS = {TYPE_BY_GROUP[group].kind: reads for group, reads in READS.items()}
+_READS = {
+    TYPE_BY_GROUP[name].kind: reads for name, reads in (OWN_READS | READS).items() if name in TYPE_BY_GROUP
+}
+"""The groups in `READS` come last, so that theirs count for a kind that several groups have."""
 
 
 class FinalData:
@@ -58,7 +61,7 @@ class FinalData:
         # A backend may still store what has expired, even after a listing has left it out.
         readings = islice(model.outcomes(request, after, rules), None if BACKEND in rules.causes else 1)
         found = [
-            mismatch([b"EXEC"], got.reply, wanted.reply, request.commands, ordered=rules.keeps_order)
+            mismatch([b"EXEC"], got.reply, wanted.reply, request.commands)
             for got in readings
             for wanted in model.outcomes(request, {key: stored} if stored else {}, rules)
         ]

@@ -62,6 +62,7 @@ class FullScan(ABC):
         self.total = 0
         self.has_rejected = False
         """Whether the query has failed to match some document of the index, or KNN has dropped one."""
+        self.spans_shards = False
         self._sets: list[frozenset[Hit]] = [frozenset()]
         self._hits_in = cache(self._evaluate)
         self._kinds: set[str] = set()

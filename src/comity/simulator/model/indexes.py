@@ -14,9 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from comity.formats import resp
-from comity.formats.versions import REQUIRES_FINALIZE
 from comity.simulator.commands import programs
-from comity.simulator.commands.queries import ALIAS, CreateIndex, Search, Word, walk
+from comity.simulator.commands.queries import ALIAS, CreateIndex
 from comity.simulator.commands.replies import parse
 from comity.simulator.commands.searches import INDEXES
 from comity.simulator.commands.steps import Words
@@ -26,30 +25,12 @@ from comity.simulator.model.server import FLUSHES, Request, has_flag
 
 _UNKNOWN_INDEX = (b"-Unknown index name", b"-Unknown Index name", b"-No such index")
 INDEX_EXISTS = b"Index already exists"
-_NO_STATISTICS = b"create the index again"
 _ALIAS = ALIAS.encode()
 
 
 def is_on_indexes(words: Words) -> bool:
     """Return whether a command creates, changes, drops, lists or searches indexes."""
     return words[0].startswith(b"FT.")
-
-
-def is_too_new(history: SearchHistory, words: Words, error: bytes) -> bool:
-    """Return whether an error rightly rejects a command in format 10, or on an index of that format."""
-    step = history.indexes.get(tuple(words)) or history.searches.get(tuple(words))
-    match step:
-        case CreateIndex():
-            is_new = step.has_extras or step.analysis != "plain"
-        case Search():
-            if step.asks_for_ranking and _NO_STATISTICS in error:
-                return True
-            is_new = step.asks_for_ranking or any(
-                isinstance(each, Word) and (each.edits or each.is_wildcard) for each in walk(step.query)
-            )
-        case _:
-            is_new = words[0].startswith((b"FT.AGGREGATE", b"FT.ALTER", b"FT.ALIAS"))
-    return is_new and REQUIRES_FINALIZE.encode() in error
 
 
 class Call(NamedTuple):
@@ -102,10 +83,10 @@ def _between(start: _Change | None, changes: Sequence[_Change], call: Call | Non
 class Indexes:
     """The indexes during one round."""
 
-    def __init__(self, history: SearchHistory, calls: Sequence[Call], has_keyspaces: bool) -> None:
+    def __init__(self, history: SearchHistory, calls: Sequence[Call], spares_keyspaces: bool) -> None:
         """A flush spares named keyspaces, and the indexes that cover their keys."""
         self._history = history
-        self._has_keyspaces = has_keyspaces
+        self._spares_keyspaces = spares_keyspaces
         self._calls = [call for call in calls if is_on_indexes(call.exchange.words)]
         named = {(call.request.database, name.encode()) for call in self._calls for name in INDEXES}
         self._changes = {
@@ -121,7 +102,7 @@ class Indexes:
             return _Change(call, self._history.indexes.get(tuple(words)), has_succeeded)
         if words[0].upper() in FLUSHES:
             is_covered = words[0].upper() == b"FLUSHALL" or call.request.database == key[0]
-            may_be_spared = self._has_keyspaces and key[0] == 0
+            may_be_spared = self._spares_keyspaces and key[0] == 0
             return _Change(call, None, has_succeeded and not may_be_spared) if is_covered else None
         scripts = [each for each in call.request.commands if has_flag(each, "script")]
         nested = [*call.request.commands, *(each for script in scripts for each in programs.calls_of(script))]

@@ -53,7 +53,7 @@ def from_hash(index: queries.CreateIndex, fields: dict[bytes, bytes]) -> Documen
     try:
         numbers = [float(found["b"])] if "b" in found else []
         vector = _VECTOR.unpack(found["v"]) if "v" in found else None
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         return None
     tags = [tag.strip() for tag in found.get("a", b"").decode().split(",")]
     texts, more, places = ([found[name].decode()] if name in found else [] for name in "ceg")

@@ -1,16 +1,15 @@
 """Turns queries and FT.DROPINDEX DD into reads and deletions of keys, which the model can order.
 
-The guarantee: a search reads each shard at one instant while it runs. So a query becomes one action for each
-shard, which reads all covered keys there. `model.search` must find an instant for each action, and the
-`FullScan` that the actions share must then give the reply.
+The guarantee: a search, or an aggregation without a cursor, reads all shards at one instant while it runs. So
+a query becomes one action, which reads all covered keys. `model.search` must find an instant for it at which
+a `FullScan` gives the reply.
 
 Deliberately allowed:
 
-- Shards are read at different instants, so the reply need not be a snapshot of the database.
-- An aggregation that needs several batches may read each changing key at its own instant.
+- A cursor may read each shard at its own instant, and with several batches each changing key.
 - A query that overlaps a change of its index may use either definition; see `indexes`.
 
-The rows of an aggregation are not checked if its cursor was not read to the end, or beyond `MAX_KEYS_APART`.
+The rows of a cursor are not checked if it was not read to the end, or beyond `MAX_KEYS_APART`.
 """
 
 from __future__ import annotations
@@ -67,11 +66,14 @@ class _Round:
 
     def __init__(self, history: RoundHistory, actions: list[Action]) -> None:
         self._history = history
+        self._has_snapshots = allowed.UPGRADE not in history.causes
         self._calls = {
             each: Call(each.connection, each.exchange, each.request, each.reply) for each in actions
         }
         self._indexes = Indexes(
-            history.searches, list(self._calls.values()), has_keyspaces=bool(history.rules.keyspaces)
+            history.searches,
+            list(self._calls.values()),
+            spares_keyspaces=bool(history.rules.keyspaces) and allowed.UPGRADE in history.causes,
         )
         self._names = {name for database, name in (*history.before, *history.after) if database > LIBRARIES}
         """The name of every key that may exist during the round, in any database."""
@@ -124,24 +126,23 @@ class _Round:
         yield from self._search(query, step) if isinstance(step, Search) else self._aggregation(query, step)
 
     def _search(self, query: _Query, step: Search) -> Iterator[Action]:
-        """With several groups, a search reads the statistics for its scores before it reads its hits. The
-        scores are then checked only if no document can have changed in between.
+        """Until an upgrade is finalized, a search reads each shard at its own instant, and the statistics for
+        its scores before its hits. The scores are then checked only if no document can have changed.
         """
-        is_one_read = self._history.causes.isdisjoint({allowed.SHARDS, allowed.MIGRATION})
-        is_steady = is_one_read or not query.changing
+        is_steady = self._has_snapshots or not query.changing
         scan = SearchScan(step, query.definitions, query.action.reply or b"", is_steady)
-        return self._reads(query.action, scan, query.covered)
+        return self._reads(query.action, scan, query.covered, is_atomic=self._has_snapshots)
 
     def _aggregation(self, query: _Query, step: Aggregate) -> Iterator[Action]:
-        """A round's few documents normally fit the first batch, so the query reads them before its reply.
+        """A round's few documents normally fit the first batch, so a cursor reads them before its reply.
 
         With small batches, it reads until the last page. Keys that do not change meanwhile give the same rows
         at any instant, so only the others need an instant of their own.
         """
-        action = query.action
+        action, is_atomic = query.action, self._has_snapshots and not step.cursor_rows
         scan = AggregateScan(step, query.definitions, [page.reply or b"" for page in query.pages])
-        if not self._history.searches.has_small_batches:
-            yield from self._reads(action, scan, query.covered)
+        if is_atomic or not self._history.searches.has_small_batches:
+            yield from self._reads(action, scan, query.covered, is_atomic=is_atomic)
         elif len(query.changing) <= MAX_KEYS_APART or scan.shows_all_hits:
             until_last_page = replace(action.exchange, replied_ns=query.pages[-1].exchange.replied_ns)
             yield from self._reads(
@@ -149,16 +150,23 @@ class _Round:
             )
 
     def _reads(
-        self, action: Action, scan: FullScan, keys: list[bytes], apart: Collection[bytes] = ()
+        self,
+        action: Action,
+        scan: FullScan,
+        keys: list[bytes],
+        apart: Collection[bytes] = (),
+        is_atomic: bool = False,
     ) -> Iterator[Action]:
-        """Yield an atomic read for each key in `apart`, and one for the other keys of each shard."""
+        """Yield one read of all keys, or else one for each key in `apart` and one for each shard's others."""
         database = action.request.database
         parts: dict[Hashable, list[bytes]] = {}
         for name in keys:
             parts.setdefault(name if name in apart else self._history.shard_of((database, name)), []).append(
                 name
             )
-        for part in list(parts.values()) or [[]]:  # Without any key, the reply must still be compared.
+        scan.spans_shards = len(parts) > 1
+        # Without any key, the reply must still be compared.
+        for part in [keys] if is_atomic or not keys else parts.values():
             request = Request(scan.reads(part), database, is_transaction=True)
             yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
 

@@ -9,7 +9,7 @@ orders of independent keys add up and do not multiply. Sets of actions are bit m
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -82,9 +82,9 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
         obstacle = _obstacle(model, history, actions, RETRY_FACTOR * MAX_STATES)
     if obstacle is not None:
         return f"no order explains the replies; in the closest one, {obstacle}\n{describe_round(history)}"
-    for scan, shards in Counter(action.scan for action in actions if action.scan).items():
+    for scan in dict.fromkeys(action.scan for action in actions if action.scan):
         result = "empty" if not scan.total else "partial" if scan.has_rejected else "full"
-        history.searches.counts.update(["checked", result, *["across shards"] * (shards > 1)])
+        history.searches.counts.update(["checked", result, *["across shards"] * scan.spans_shards])
         history.searches.counts.update(sorted(scan.kinds()) if scan.total else ())
     return None
 
@@ -156,14 +156,13 @@ class _Search:
                 if other.exchange is action.exchange:
                     self._parts[number] |= bit
                 elif other.connection is action.connection and position[other] < position[action]:
-                    is_parallel = None not in (action.shard, other.shard) and action.shard != other.shard
                     earlier = other.exchange
                     is_pipelined = earlier.reply is None or action.exchange.sent_ns < earlier.replied_ns
                     if other.reply is None:
                         # A request may take effect after its INDETERMINATE, and so after later requests.
                         if conflicts and is_pipelined and action.reply is None:
                             self._rules_out[number] |= bit
-                    elif not (is_parallel and is_pipelined):
+                    else:
                         self._earlier[number] |= bit
                 elif other.reply is not None and other.exchange.replied_ns <= action.exchange.sent_ns:
                     self._earlier[number] |= bit
@@ -297,7 +296,7 @@ class _Search:
                 if not self._parts[number] & ~done and (found := action.scan.mismatch(after.pop(first))):
                     self._note_obstacle(state, f"client {action.connection.client}: {found}")
                     continue
-            data, is_plain = self._apply(outcome, state.data, after), action.shard is not None
+            data, is_plain = self._apply(outcome, state.data, after), action.is_plain
             if not (ways := list(self._events.after(state.explained, action.request, outcome, is_plain))):
                 text = self._events.describe_mismatch(state.explained, outcome)
                 self._note_obstacle(state, f"client {action.connection.client}: {text}")
@@ -336,8 +335,7 @@ class _Search:
         if action.reply in NULLS and outcome.reply in NULLS and request.may_block:
             return None  # A timeout has a null reply of its own.
         words = [b"EXEC"] if request.is_transaction else request.commands[0]
-        ordered = self._history.rules.keeps_order
-        return mismatch(words, action.reply, outcome.reply, request.commands, ordered=ordered)
+        return mismatch(words, action.reply, outcome.reply, request.commands)
 
     def _overlaps_write(self, number: int) -> bool:
         return any(
@@ -350,7 +348,7 @@ class _Search:
     def _after_watch(self, number: int, state: _State) -> Iterator[_State]:
         """Yield the states after a WATCH. A TTL that has ended before it is not a change."""
         watch = self._actions[number]
-        is_exact = self._history.causes.isdisjoint({allowed.MIGRATION, allowed.UPGRADE})
+        is_exact = allowed.MIGRATION not in self._history.causes
         level = _UNCHANGED if is_exact else _MAY_ABORT
         for outcome in self._lookups(watch, state.data):
             notes = dict(state.notes)

@@ -1,7 +1,6 @@
 """The model of FT.SEARCH: the page that the hits of a full scan give.
 
-A search of several shards reads their statistics before their hits. If a document may have changed in
-between, or if `scores` does not cover the query, a ranked page may have any of the hits.
+If `scores` does not cover the query, a ranked page may have any of the hits.
 """
 
 from __future__ import annotations

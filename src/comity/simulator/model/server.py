@@ -57,18 +57,13 @@ class Rules(NamedTuple):
     is_full: bool
     """Whether every keyspace is above its `maxmemory`."""
     keyspaces: frozenset[bytes]
-    """The named keyspaces, which a flush spares."""
+    """The named keyspaces."""
     scripts: Mapping[bytes, bytes]
     """The source of each script, by its SHA-1."""
     causes: frozenset[str] = frozenset()
     """The circumstances that allow an error or a difference; see `allowed`."""
     lingering: tuple[Key, ...] = ()
     """The keys of a backend whose TTL ends by `latest_ms`. A listing hides them without reclaiming them."""
-
-    @property
-    def keeps_order(self) -> bool:
-        """Whether the order of small collections is known. It is not while nodes differ in their formats."""
-        return allowed.UPGRADE not in self.causes
 
 
 class Request(NamedTuple):
@@ -81,8 +76,6 @@ class Request(NamedTuple):
     is_transaction: bool = False
     once: bytes = b""
     """The client ID and sequence number of CLIENT ONCE."""
-    flushed: frozenset[Key] | None = None
-    """For a flush that is not atomic, the keys that this part of it covers."""
     dropped: tuple[CreateIndex, ...] = ()
     """For one key's part of FT.DROPINDEX DD, the definitions that the index may have. Its command is DEL."""
 
@@ -139,9 +132,9 @@ def parse_database(word: bytes) -> int | None:
 
 
 def is_spared(key: Key, rules: Rules) -> bool:
-    """Return whether a key is in a named keyspace, which FLUSHDB and FLUSHALL leave alone."""
+    """Return whether a flush leaves a key alone, because its keyspace is older than the upgrade."""
     name, colon, _ = key[1].partition(b":")
-    return key[0] == 0 and bool(colon) and name in rules.keyspaces
+    return allowed.UPGRADE in rules.causes and key[0] == 0 and bool(colon) and name in rules.keyspaces
 
 
 def rejection(words: Words, user: bytes, database: int, rules: Rules) -> bytes | None:
@@ -193,9 +186,7 @@ class _Execution:
         self._expired: list[Key] = []
         self._states: dict[Key, list[Change]] = {}
         self._reads_all = False
-        self._omits: dict[bool, bool] = {}
         """Whether the listings inside scripts, and those outside, leave out a backend's keyspace."""
-        self._in_script = False
 
     def run(self) -> Outcome:
         request = self._request
@@ -315,8 +306,6 @@ class _Execution:
             return self._run_on_node(name, words)
         if name in LISTINGS or (name in SORTS and any(b"*" in word for word in words)):
             self._load_all(self._database)
-        if name in LISTINGS and self._omits_keyspaces(words):
-            return self._list_default_keyspace(words)
         store = self._store(self._database)
         for word in words[1:]:
             self._load((self._database, word))
@@ -348,25 +337,6 @@ class _Execution:
                 self._note_change((self._database, word))
         return reply
 
-    def _omits_keyspaces(self, listing: Words) -> bool:
-        if allowed.BACKEND not in self._rules.causes:
-            return self._request.is_transaction and not self._in_script and self._choose()
-        names_keyspace = any(is_spared((self._database, word), self._rules) for word in listing[1:])
-        if self._database or names_keyspace or not (self._request.is_transaction or self._in_script):
-            return False
-        if self._in_script not in self._omits:  # A choice for each of many listings would take too long.
-            self._omits[self._in_script] = self._choose()
-        return self._omits[self._in_script]
-
-    def _list_default_keyspace(self, words: Words) -> bytes:
-        """Execute a listing that leaves out the named keyspaces, as it may."""
-        keys = [key for key in self._load_all(self._database) if not is_spared(key, self._rules)]
-        visible = {key: stored for key in keys if (stored := self._take(key))}
-        rules = self._rules._replace(latest_ms=self._rules.earliest_ms)
-        return next(
-            self._model.outcomes(Request([words], self._database, self._protocol), visible, rules)
-        ).reply
-
     def _run_on_node(self, name: bytes, words: Words) -> bytes:
         match [name, *words[1:]]:
             case [b"SELECT", word]:
@@ -395,11 +365,10 @@ class _Execution:
     def _flush(self, name: bytes, words: Words) -> bytes:
         if [word.upper() for word in words[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             return ERROR
-        covered = self._request.flushed
         databases = {key[0] for key in (*self._data, *self._loaded) if key[0] >= 0}
         for database in sorted(databases) if name == b"FLUSHALL" else [self._database]:
             for key in self._load_all(database):
-                if not is_spared(key, self._rules) and (covered is None or key in covered):
+                if not is_spared(key, self._rules):
                     self._put(key, None)
         self._reads_all = True
         return resp.OK
@@ -487,7 +456,7 @@ class _Execution:
             self._protocol = protocol
 
         database, self._protocol, end = self._database, 2, 3 + int(words[2])
-        lua, self._in_script = self._model.lua, True
+        lua = self._model.lua
         reply = lua.run(program, words[3:end], words[end:], call, set_protocol, request.protocol, lambda: b"")
-        self._database, self._protocol, self._in_script = database, request.protocol, False
+        self._database, self._protocol = database, request.protocol
         return reply

@@ -131,7 +131,7 @@ class _ReadCheck:
             return value == write.written_expiry_ms
         if value is None and write.expiry.earliest_ns <= self._read.replied_ns:
             return True
-        may_be_live = self._ledger.earliest_clock_ns(self._read) <= write.expiry.latest_ns
+        may_be_live = self._read.sent_ns <= write.expiry.latest_ns
         return value == write.written_value and may_be_live
 
     def _replaces(self, write: Call, earlier: Call) -> bool:

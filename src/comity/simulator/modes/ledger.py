@@ -25,8 +25,6 @@ class Ledger:
     """The starts of migrations whose copies a replica may miss, so that it is stale until the next rest."""
     stale_levels: set[str] = field(default_factory=set)
     """The levels at which a read may miss an acknowledged write."""
-    has_log: bool = False
-    """Whether the keyspace has had a log."""
 
     def allow(self, guarantees: Guarantees) -> None:
         """Allow, for the whole run, the stale reads of a mode that the keyspace has at some time."""
@@ -62,12 +60,3 @@ class Ledger:
         if second.name in READS and second.level in self.stale_levels:
             written_ns = max([written_ns, *(each for each in self.copies_ns if each < second.sent_ns)])
         return any(written_ns < rest_ns <= second.sent_ns for rest_ns in self.rests_ns)
-
-    def earliest_clock_ns(self, read: Call) -> int:
-        """Return the earliest time by which a read may decide whether a key has expired.
-
-        With a log, keys expire by the log's clock. That of a stale replica may have stopped at the last rest.
-        """
-        if self.has_log and read.level in self.stale_levels:
-            return max(rest_ns for rest_ns in self.rests_ns if rest_ns <= read.sent_ns)
-        return read.sent_ns

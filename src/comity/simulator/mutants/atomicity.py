@@ -12,7 +12,7 @@ import hiredis
 from comity.formats.resp import OK
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import Connection
-from comity.node.dispatch import catalogue_lease
+from comity.node.dispatch import catalogue_lease, dispatcher
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.lua.memory import OomCheck
@@ -49,7 +49,7 @@ def pipeline_behind_exec(self: Connection, group_id: int, kind: int) -> bool:
         (not self.runs_alone or self.last_command == "exec")
         and self.original_command is None
         and group_id == self.group_id
-        and (self.pending_reads is not None if kind == READ else self.mode == LOG)
+        and (self.has_joinable_reads if kind == READ else self.mode == LOG)
     )
 
 
@@ -71,7 +71,7 @@ def check_and_forget_watches(ctx: CommandContext, watches: list[Read]) -> bool:
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, generated=True)
+    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, workload="generated")
 
 
 MUTANTS = (
@@ -134,6 +134,12 @@ MUTANTS = (
         "Each shard executes its keys of an MGET or a DEL at another instant",
         "MGET, EXISTS, TOUCH, DEL and UNLINK are atomic across shards",
         (MultiKeyRouter, "_may_be_atomic", always(False)),
+    ),
+    _mutant(
+        "pipeline-overtakes",
+        "The shards execute their commands of a pipeline independently",
+        "A connection's commands take effect in the order in which it sent them",
+        (dispatcher, "is_unordered", always(True)),
     ),
     _mutant(
         "fcall-runs-replaced-code",

@@ -37,13 +37,14 @@ MUTANTS = (
         wrong="a snapshot takes a round trip for each chunk, and later entries are dropped meanwhile",
         rule="a replica catches up while the writes continue",
         replacements=((Backlog, "keep", _keep_nothing), (ChunkWindow, "on_ack", _never_grow)),
-        load="catch-up",
+        workload="load",
+        theme="catch-up",
     ),
     Mutant(
         name="scan-returns-replaced-entry",
         wrong="a scan of kept segments assumes that only an entry of a higher term can replace another",
         rule="an uncommitted entry can be replaced by one of a lower term (Raft, figure 8)",
         replacements=((SegmentScan, "_collect", _collect_later_terms_too),),
-        logs=True,
+        workload="logs",
     ),
 )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
+
+from msgspec.structs import replace
 
 from comity.protocols.chain import ChainCore
 from comity.protocols.chain.commits import Commits
@@ -130,34 +132,44 @@ def commit_known_only_to_tail(stream: SeededRng, nodes: int, duration_ms: int) -
     return quick(options={"reads": "confirm"}, replicas=4), faults
 
 
+def _with_leases(plan: Callable[[SeededRng, int, int], World]) -> Callable[[SeededRng, int, int], World]:
+    """Return a scenario with lease reads. They take no round trip, which could hide a replica's lag."""
+
+    def leased(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+        settings, faults = plan(stream, nodes, duration_ms)
+        return replace(settings, options={**settings.options, "reads": "lease"}), faults
+
+    return leased
+
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="chain-forwards-before-fsync",
         wrong="a replica forwards entries before they are durable",
         rule="each log is a prefix of its predecessor's, even after a crash (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "forward_limit", lambda core: core.log.matched),),
-        plan=plans.bounces,
+        plan=_with_leases(plans.bounces),
     ),
     mutant(
         name="chain-acks-before-fsync",
         wrong="the tail acknowledges entries before they are durable",
         rule="acknowledged entries are durable on every replica (van Renesse 2004, 3)",
         replacements=((Commits, "own_match", lambda commits: commits.log.matched),),
-        plan=plans.bounces,
+        plan=_with_leases(plans.bounces),
     ),
     mutant(
         name="chain-joiner-not-counted",
         wrong="commits do not wait for a joining node that was reported as caught up",
         rule="a node holds all committed entries before it joins the chain (van Renesse 2004, 3.1)",
         replacements=((Commits, "committable_index", Commits.own_match),),
-        plan=plans.lossy_false_suspicions,
+        plan=_with_leases(plans.lossy_false_suspicions),
     ),
     mutant(
         name="chain-joiner-counts-early",
         wrong="a joining node is reported as caught up while it lacks committed entries",
         rule="the new tail has all entries of the old tail (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "may_require_for_commits", always(True)),),
-        plan=plans.false_suspicions,
+        plan=_with_leases(plans.false_suspicions),
     ),
     mutant(
         name="chain-joiner-counts-unknowing",
@@ -174,14 +186,14 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica serves a read while a newer version of the key may be committed",
         rule="a read of a dirty key queries the tail (CRAQ 2.3)",
         replacements=((Reads, "is_clean", always(True)),),
-        plan=plans.false_suspicions,
+        plan=_with_leases(plans.false_suspicions),
     ),
     mutant(
         name="chain-tail-too-soon",
         wrong="a new tail serves reads before it knows the commit index",
         rule="a new tail first commits the entries it holds (van Renesse 2004, 3.1)",
         replacements=((Commits, "knows_commit", lambda commits: commits.chain.position.is_tail),),
-        plan=plans.false_suspicions,
+        plan=_with_leases(plans.false_suspicions),
     ),
     mutant(
         name="chain-serves-when-cut-out",
@@ -245,34 +257,34 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a replica accepts messages from other epochs",
         rule="only members of the current epoch take part (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "accepts_epoch", always(True)),),
-        plan=plans.lossy_false_suspicions,
+        plan=_with_leases(plans.lossy_false_suspicions),
     ),
     mutant(
         name="chain-matches-across-epochs",
         wrong="entries left from an old epoch are assumed to match the head's",
         rule="each log is a prefix of its predecessor's (van Renesse 2004, 3.1)",
         replacements=((Commits, "recovered_match", lambda commits: commits.log.last),),
-        plan=plans.bounces,
+        plan=_with_leases(plans.bounces),
     ),
     mutant(
         name="chain-truncates-matched",
         wrong="a delayed Append truncates entries that match",
         rule="sent entries are kept until acknowledged (van Renesse 2004, 3.1)",
         replacements=((ChainCore, "log_type", TruncatingLog),),
-        plan=plans.lossy_false_suspicions,
+        plan=_with_leases(plans.lossy_false_suspicions),
     ),
     mutant(
         name="chain-commit-beyond-match",
         wrong="a replica commits entries without checking that its log matches",
         rule="only a prefix of the predecessor's log is committed (van Renesse 2004, 3.1)",
         replacements=((Commits, "follow_commit", commit_without_match),),
-        plan=plans.lossy_false_suspicions,
+        plan=_with_leases(plans.lossy_false_suspicions),
     ),
     mutant(
         name="chain-forgets-its-view",
         wrong="a replica forgets its epoch when it crashes",
         rule="an epoch is durable before any message is sent in it",
         replacements=((Chain, "write_view", write_first_view),),
-        plan=plans.bounces,
+        plan=_with_leases(plans.bounces),
     ),
 )

@@ -43,7 +43,9 @@ def release_unwritten_records(self: FeedLog) -> None:
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, generated=True, feeds=True)
+    return Mutant(
+        name=name, wrong=wrong, rule=rule, replacements=replacements, workload="generated", feeds=True
+    )
 
 
 MUTANTS = (
@@ -70,6 +72,6 @@ MUTANTS = (
         wrong="The end of a flush to disk also releases the events that were recorded while it ran",
         rule="An event stays in memory until a flush has written it",
         replacements=((FeedLog, "end_flush", release_unwritten_records),),
-        generated=True,
+        workload="generated",
     ),
 )

@@ -17,6 +17,7 @@ MUTANTS = (
         wrong="a node reads a slow disk on its event loop, one record at a time",
         rule="reads from a slow disk overlap on threads, while the node serves its peers and other clients",
         replacements=((DiskSpeed, "observe", ignore_latency),),
-        load="cold-reads",
+        workload="load",
+        theme="cold-reads",
     ),
 )

@@ -16,6 +16,7 @@ MUTANTS = (
         wrong="timers resend what is still queued on a healthy connection, and heartbeats wait behind it",
         rule="a value crosses each link once, and causes no election",
         replacements=((FlowControl, "open", _leave_uncontrolled),),
-        load="large-values",
+        workload="load",
+        theme="large-values",
     ),
 )

@@ -11,13 +11,14 @@ from comity.protocols.gossip.membership import Membership
 from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.pending_acks import UnsyncedTurn
 from comity.protocols.gossip.requests import ClientRequests
+from comity.protocols.gossip.rollback import PEER_WAIT_NS
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import NodeId, RequestId, SeededRng, Send
 from comity.simulator.mutants.mutation import Mutant, always
-from comity.simulator.mutants.plans import MS, FaultSeries, bad_links, often, world
+from comity.simulator.mutants.plans import MS, FaultSeries, bad_links, often, quick, world
 from comity.simulator.settings import Fault, Settings
 
 mutant = partial(
@@ -81,6 +82,25 @@ lossy_with_crashes = world(
     often("crash crash slow-link freeze-links isolate split one-way", 120, 5, 50, 400),
 )
 """A scenario with lossy links that are slow at different times, and crashes on slow disks."""
+
+
+def _forget_sent_writes(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Let only one peer hear a node with a slow disk, and then crash that node.
+
+    The peer stays away for longer than the node waits for it, or it would tell the node what it has lost.
+    """
+    slow, witness, other = stream.shuffled([1, 2, 3])
+    away_ms = PEER_WAIT_NS // MS + 1_200
+    return (
+        Fault(at_ms=at_ms, kind="slow-disk", nodes=(slow,), duration_ms=250, amount=1_000),
+        Fault(at_ms=at_ms, kind="isolate", nodes=(other,), duration_ms=202),
+        Fault(at_ms=at_ms + 198, kind="isolate", nodes=(witness,), duration_ms=away_ms),
+        Fault(at_ms=at_ms + 200, kind="crash", nodes=(slow,), duration_ms=1),
+    )
+
+
+forgotten_writes = world(quick(), FaultSeries(5_000, 6_000, _forget_sent_writes))
+"""A scenario in which a node loses its unsynced writes, and takes new ones before it can learn of that."""
 
 indirect_delivery = world(Settings(), often("slow-link slow-link freeze-links one-way", 60, 100, 300, 800))
 """A scenario in which some links are slow or cut, so that writes arrive sooner through third nodes."""
@@ -198,7 +218,9 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="writes are sent before they are durable, so a restart reuses their dots",
         rule="state and counter are durable before a delta is sent (Almeida 2018)",
         replacements=((GossipCore, "send", send_at_once),),
-        plan=lossy_with_crashes,
+        plan=forgotten_writes,
+        duration_ms=5_000,
+        per_second=400,
     ),
     mutant(
         name="gossip-ignores-tokens",

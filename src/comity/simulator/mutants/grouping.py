@@ -86,7 +86,8 @@ def join_any_open_batch(self: BatchQueue, requests: list[ClientRequest]) -> None
 
 def batch_key_without_protocol(self: CommitPlan) -> Hashable:
     """Batch the transactions that have the same groups."""
-    return _batch_key(self) and (self.replica_set or tuple(self.parts), self.version)
+    key = _batch_key(self)
+    return key and key._replace(kind=self.version)
 
 
 def first_local_reader(self: ScatterGather, client: Connection, group: GroupHandle) -> Connection | None:
@@ -104,7 +105,7 @@ def mixing(place: str, what: str, replacement: Replacement) -> Mutant:
         wrong=f"{PLACES[place]} are treated as alike, although their {what} differ",
         rule="no reply or effect depends on which requests arrive together",
         replacements=(replacement,),
-        lookalikes=True,
+        workload="lookalikes",
     )
 
 

@@ -25,13 +25,13 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a node reports a peer that has come back without its data as unreachable",
         rule="each problem names its real cause",
         replacements=((cluster, "absence_of", absence_without_cause),),
-        bystanders=True,
+        workload="bystanders",
     ),
     Mutant(
         name="recover-without-evidence",
         wrong="the verdict advises `comity recover` as soon as a majority is out of reach",
         rule="nodes that cannot be reached may only be down or cut off",
         replacements=((problems, "has_lost_majority", has_no_quorum),),
-        bystanders=True,
+        workload="bystanders",
     ),
 )

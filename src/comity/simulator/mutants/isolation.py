@@ -17,7 +17,7 @@ from comity.node.txn.route.pipelines import CombinedPipeline, PipelineCombiner
 from comity.node.txn.transaction import QueuedCommands
 from comity.simulator.mutants.mutation import Mutant, always
 
-mutant = partial(Mutant, bystanders=True)
+mutant = partial(Mutant, workload="bystanders")
 """Builds a `Mutant` with this module's defaults."""
 
 _add_step = PipelineCombiner._add  # noqa: SLF001 - the mutant wraps it

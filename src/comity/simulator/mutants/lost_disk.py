@@ -38,6 +38,6 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a gateway on an empty disk counts its incarnations from 1 again",
         rule="a gateway's requests must not share their names with those of its earlier life",
         replacements=((gateways, "STARTS_PER_DIRECTORY", 0),),
-        queues=True,
+        workload="queues",
     ),
 )

@@ -13,7 +13,7 @@ NO_SILENT_GAP = "a subscriber that misses a message is disconnected before it ge
 
 
 def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
-    usual: dict[str, Any] = {"protocol": "engine", "messages": True}
+    usual: dict[str, Any] = {"protocol": "engine", "workload": "messages"}
     return Mutant(name=f"engine-{name}", wrong=wrong, rule=rule, replacements=(replacement,), **usual)
 
 

@@ -242,7 +242,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a migration does not copy the keys of a batch again that its target has refused",
         rule="a key stays due until a target has acknowledged its copy",
         replacements=((MigrationWorker, "_on_replies", forgetting_refused_keys),),
-        combined=True,
+        workload="combined",
     ),
     mutant(
         name="moves-cross",

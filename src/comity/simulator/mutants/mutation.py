@@ -49,38 +49,16 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The simulation profile, if not the protocol's default; see `sim_profiles`."""
     lies: tuple[str, ...] = ()
     """The misbehaviors of one Byzantine node that exploits the bug."""
-    generated: bool = False
-    """Whether the generated workload has to find the bug, with the seed's own features and faults."""
+    workload: str = ""
+    """The option of the workload that has to find the bug, such as "crowd", or "" for a basic case; see
+    `workload_table`. It runs with the seed's own features and faults.
+    """
     feeds: bool = False
-    """Whether that workload runs with change feeds."""
+    """Whether the generated workload runs with change feeds."""
     searches: bool = False
     """Whether it runs with search indexes."""
-    load: str = ""
-    """The theme of the load workload whose progress checks have to find the bug; see `load.plan`."""
-    crowd: bool = False
-    """Whether the crowd part of the default seeds has to find the bug."""
-    bystanders: bool = False
-    """The same for their bystander part."""
-    lookalikes: bool = False
-    """The same for their lookalike part."""
-    queues: bool = False
-    """The same for their queue part."""
-    sentinels: bool = False
-    """The same for their Sentinel part."""
-    attachments: bool = False
-    """The same for their attachment part."""
-    messages: bool = False
-    """The same for their message part."""
-    rollbacks: bool = False
-    """The same for their rollback part."""
-    combined: bool = False
-    """The same for their combined part."""
-    sweeps: bool = False
-    """The same for their sweep part."""
-    logs: bool = False
-    """The same for their log part."""
-    rewinds: bool = False
-    """The same for their rewind part."""
+    theme: str = ""
+    """The theme of the load workload; see `load.plan`."""
     scenario: Callable[[Case], Case] | None = None
     """Rewrites the case of the mutant's workload, to bring about a situation that few seeds have."""
 

@@ -48,7 +48,7 @@ def _mutant(
     name: str, wrong: str, rule: str, owner: type | ModuleType, attribute: str, value: object
 ) -> Mutant:
     return Mutant(
-        name=name, wrong=wrong, rule=rule, replacements=((owner, attribute, value),), rollbacks=True
+        name=name, wrong=wrong, rule=rule, replacements=((owner, attribute, value),), workload="rollbacks"
     )
 
 

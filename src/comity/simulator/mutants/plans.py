@@ -128,9 +128,12 @@ a time.
 """
 
 bad_clocks = world(
-    quick(drift_ppm=150_000, options={**LONG_LEASE_OPTIONS, "clock_drift_ppm": 160_000}), EXPULSIONS
+    quick(drift_ppm=150_000, options={**LONG_LEASE_OPTIONS, "clock_drift_ppm": 160_000}, listeners=False),
+    EXPULSIONS,
 )
-"""A scenario with leases, and clock rates that differ widely but within the declared bound."""
+"""A scenario with leases, and clock rates that differ widely but within the declared bound. It has no
+subscribers, because pub/sub allows for far less drift; see `pubsub.leases.DRIFT_DIVISOR`.
+"""
 
 # -- leaderless protocols, which are stressed by contention, late messages and membership changes
 

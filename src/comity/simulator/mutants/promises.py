@@ -35,7 +35,7 @@ MUTANTS = (
         rule="a new key has no TTL",
         replacements=((elements, "_prepare_add", vars(elements)["_exists"]),),
         protocol="gossip",
-        generated=True,
+        workload="generated",
     ),
     Mutant(
         name="gossip-first-increment-erases-ttl",
@@ -43,7 +43,7 @@ MUTANTS = (
         rule="INCR does not change a TTL",
         replacements=((Change, "increment", increment_and_persist),),
         protocol="gossip",
-        generated=True,
+        workload="generated",
     ),
     Mutant(
         name="gossip-stops-serving-for-resync",
@@ -54,7 +54,7 @@ MUTANTS = (
             (GossipCore, "salvage_if_abandoned", always(None)),
         ),
         protocol="gossip",
-        generated=True,
+        workload="generated",
     ),
     Mutant(
         name="quorum-sloppy-delete-skipped",
@@ -65,7 +65,7 @@ MUTANTS = (
             (Coordinator, "is_informed", informed_if_writing),
         ),
         protocol="quorum",
-        generated=True,
+        workload="generated",
     ),
     Mutant(
         name="quorum-write-replaces-unread-sibling",
@@ -73,7 +73,7 @@ MUTANTS = (
         rule="a write supersedes only the siblings that its connection has read",
         replacements=((Coordinator, "session_context", always(None)),),
         protocol="quorum",
-        generated=True,
+        workload="generated",
     ),
     Mutant(
         name="paxos-token-of-unknown-shard-ignored",
@@ -81,6 +81,6 @@ MUTANTS = (
         rule="read your writes (Terry 1994)",
         replacements=((KeyRouter, "is_behind", always(False)),),
         protocol="paxos",
-        generated=True,
+        workload="generated",
     ),
 )

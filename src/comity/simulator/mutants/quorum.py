@@ -95,8 +95,18 @@ def _write_alone(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
 isolated_writers = world(Settings(options={"r": 3, "w": 1}), FaultSeries(400, 600, _write_alone))
 """A scenario in which an isolated node accepts writes alone on a slow disk, then crashes."""
 
-skewed = world(Settings(loss=0.05), often("jump", 200, 0), BRIEF_PARTITIONS)
-"""A scenario with clocks that are seconds apart."""
+
+def _spread_clocks(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Set each node's clock a second ahead of the previous one's."""
+    return (Fault(at_ms=at_ms, kind="jump", nodes=(n,), amount=1_000 * n) for n in range(1, nodes + 1))
+
+
+skewed = world(
+    Settings(options={"r": 3, "w": 1}),
+    FaultSeries(60_000, 60_000, _spread_clocks),
+    often("slow-link freeze-links", 60, 200, 400),
+)
+"""A scenario with clocks that are seconds apart, in which a client can reach a node before its last write."""
 
 hinted_handoff = world(
     Settings(loss=0.1, options={"n": 1, "sloppy": True, "retry_ns": 30 * MS, "heartbeat_ns": 100 * MS}),
@@ -326,8 +336,7 @@ MUTANTS: tuple[Mutant, ...] = (
         replacements=((Coordinator, "session_time", always(0)),),
         plan=skewed,
         trial="quorum-sessions",
-        nodes=5,
-        per_second=150,
+        per_second=200,
     ),
     mutant(
         name="quorum-forgets-time",

@@ -16,12 +16,12 @@ MUTANTS: tuple[Mutant, ...] = (
         name="removed-group-keeps-records",
         wrong="a node does not erase a shard that was migrated or dropped",
         replacements=((StorageJobs, "queue_erasure", always(None)),),
-        combined=True,
+        workload="combined",
     ),
     mutant(
         name="forgotten-outcome-keeps-replies",
         wrong="a group drops the outcome of a transaction, but not its replies",
         replacements=((TxnTable, "_drop_outcome", lambda self, name: self.outcomes.pop(name, None)),),
-        combined=True,
+        workload="combined",
     ),
 )

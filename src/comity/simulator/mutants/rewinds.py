@@ -6,21 +6,23 @@ from collections.abc import Callable
 
 from comity.node.feed.confirmations import Confirmations
 from comity.node.feed.cursors import Cursor
+from comity.node.feed.gathering import Result
 from comity.protocols.raft import elections
 from comity.protocols.raft.follower import RaftFollower
 from comity.replica.logged import DurableLog
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
+from comity.store.feed.records import Page
 
 NO_FALSE_REPLY = "a node that remembers an abandoned history gives no false reply"
 NO_SILENT_GAP = "a cursor from an abandoned history is rejected"
 
 
-def confirm_at_once(_: Confirmations, __: object, ___: int, done: Callable[[bytes], None]) -> None:
-    done(b"")
+def confirm_at_once(_: Confirmations, __: object, ___: int, done: Callable[[Result], None]) -> None:
+    done(Page(0, False, 0, True, []))
 
 
 def _mutant(name: str, wrong: str, rule: str, replacement: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=(replacement,), rewinds=True)
+    return Mutant(name=name, wrong=wrong, rule=rule, replacements=(replacement,), workload="rewinds")
 
 
 MUTANTS: tuple[Mutant, ...] = (

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+
 from comity.node.search import steps
 from comity.node.search.aggregation import Aggregation
+from comity.node.search.instant import Instant, Stamps
 from comity.node.search.runner import Run, Runner
-from comity.node.search.scope import Shard
-from comity.node.search.steps import Round
+from comity.node.search.scope import Scope, Shard
+from comity.node.search.steps import Answer, Round
 from comity.replica import EVENTUAL
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.store.machine.indexer import Indexer
@@ -67,8 +70,16 @@ def skip_existing_keys(self: Indexer, version: int, definitions: list[Definition
     self._adopt_indexes()
 
 
+def trust_first_reads(self: Instant, scope: Scope, seen: Stamps) -> Generator[Round, list[Answer], bool]:
+    """Do not ask the shards whether they have changed since their answers."""
+    yield from ()
+    return True
+
+
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, generated=True, searches=True)
+    return Mutant(
+        name=name, wrong=wrong, rule=rule, replacements=replacements, workload="generated", searches=True
+    )
 
 
 MUTANTS = (
@@ -83,6 +94,12 @@ MUTANTS = (
         "A search is answered from the local replica, which may be behind",
         "A search sees every write that was acknowledged before it began",
         (Runner, "_ask", ask_own_replica),
+    ),
+    _mutant(
+        "search-reads-shards-apart",
+        "A search combines the answers that its shards gave at different instants",
+        "A search reads one instant, also across shards",
+        (Instant, "_is_unchanged", trust_first_reads),
     ),
     _mutant(
         "scores-per-shard",

@@ -9,7 +9,7 @@ from comity.node.control.sentinel_probes import SentinelProbes
 from comity.node.status.stranded_clients import StrandedClients
 from comity.simulator.mutants.mutation import Mutant, always
 
-mutant = partial(Mutant, sentinels=True, rule="a sentinel claims only what it has checked")
+mutant = partial(Mutant, workload="sentinels", rule="a sentinel claims only what it has checked")
 """Builds a `Mutant` with this module's defaults."""
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -33,6 +33,18 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a sentinel announces every change of leader",
         rule="clients stay at a master that still serves",
         replacements=((SentinelMasters, "_still_serves", always(False)),),
+    ),
+    mutant(
+        name="sentinel-ignores-held-masters",
+        wrong="a sentinel names the leader while another keeps the former one for its subscribers",
+        rule="all sentinels of a healthy cluster name the same master",
+        replacements=((SentinelMasters, "_held_elsewhere", lambda self, name: set()),),
+    ),
+    mutant(
+        name="sentinels-keep-different-masters",
+        wrong="sentinels whose subscribers know different masters leave it at that",
+        rule="all sentinels of a healthy cluster name the same master",
+        replacements=((SentinelMasters, "_is_disputed", always(False)),),
     ),
     mutant(
         name="cut-off-node-keeps-clients",

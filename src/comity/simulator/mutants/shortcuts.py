@@ -29,7 +29,7 @@ from comity.store.bulk import loading
 from comity.store.commands import transactions
 from comity.store.state.context import CommandContext
 
-mutant = partial(Mutant, crowd=True)
+mutant = partial(Mutant, workload="crowd")
 """Builds a `Mutant` with this module's defaults."""
 
 _submit_admitted, _on_report = DirectDispatch.submit_admitted, Confirmations.on_report

@@ -25,12 +25,6 @@ def update_ignoring_leader(self: ClockStop, requests: Collection[Request], is_an
     _update(self, requests, False)
 
 
-def update_without_catching_up(self: ClockStop, requests: Collection[Request], is_announced: bool) -> None:
-    """Serve all reads as soon as the stop has ended."""
-    _update(self, requests, is_announced)
-    self._replica.guards_expiry = bool(self._nodes) or is_announced
-
-
 def keep_requests(self: ClockStop) -> None:
     """Follow the requests that were made under the previous leader."""
     if self._requests:
@@ -57,7 +51,7 @@ def must_wait_only_for_holds(self: ScriptStatuses, number: int) -> bool:
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
-    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, sweeps=True)
+    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, workload="sweeps")
 
 
 _FINISHES = "A script finishes although keys expire while it runs"
@@ -97,14 +91,8 @@ MUTANTS = (
     _mutant(
         "follower-misses-stopped-time",
         "A follower ignores that its leader has stopped the time",
-        _EXPIRED,
+        _FINISHES,
         (ClockStop, "update", update_ignoring_leader),
-    ),
-    _mutant(
-        "reads-resume-before-the-time",
-        "Reads resume before the log's time has caught up",
-        _EXPIRED,
-        (ClockStop, "update", update_without_catching_up),
     ),
     _mutant(
         "stopped-time-delays-all-reads",

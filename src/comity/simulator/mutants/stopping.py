@@ -7,7 +7,9 @@ from functools import partial
 from comity.node.dispatch.worker_grace import WorkerGrace
 from comity.simulator.mutants.mutation import Mutant, always
 
-mutant = partial(Mutant, queues=True, rule="a worker can record every job that a stopping node has given it")
+mutant = partial(
+    Mutant, workload="queues", rule="a worker can record every job that a stopping node has given it"
+)
 """Builds a `Mutant` with this module's defaults."""
 
 MUTANTS: tuple[Mutant, ...] = (

@@ -12,13 +12,13 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a flush does not store which batches of each node were applied",
         rule="a restart changes no part of the replicated state",
         replacements=((BatchDedupTable, "begin_flush", always([])),),
-        combined=True,
+        workload="combined",
     ),
     Mutant(
         name="target-ignores-sessions",
         wrong="the target of a migration discards the sessions that it is sent",
         rule="a request is remembered for as long as a retry may come (Lee et al. 2015)",
         replacements=((SessionTable, "merge", always(None)),),
-        combined=True,
+        workload="combined",
     ),
 )

@@ -7,11 +7,15 @@ from functools import partial
 from typing import Any
 
 from comity.node import Host
+from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.commands.pubsub.handlers import PubSub
+from comity.node.commands.pubsub.receiver import PublicationReceiver
+from comity.node.commands.pubsub.sender import PublicationSender, Replies
 from comity.node.dispatch.blocking.clients import BlockedClients
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.runtime.errors import NO_QUORUM
+from comity.node.runtime.messages.publication import Publication
 from comity.node.txn.validate import read_sets
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import BRIEF_PARTITIONS, bad_links, often, quick, world
@@ -55,6 +59,19 @@ def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, v
     leaf.size += size
     self.nodes.content_bytes += size
     self.root = split(self.nodes, path, leaf, at)
+
+
+def deliver_duplicates(self: PublicationReceiver, stream: Any, publication: Publication) -> None:
+    """Deliver a message again if its number has been delivered already."""
+    if publication.number > stream.delivered:
+        stream.waiting[publication.number] = publication
+    else:
+        self.deliver(publication)
+
+
+def hold_no_reply(self: PublicationSender, publisher: Connection) -> Replies:
+    """Let a publisher's reply leave at once."""
+    return Replies(self.context.now_ns, [])
 
 
 def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) -> None:
@@ -150,8 +167,24 @@ MUTANTS: tuple[Mutant, ...] = (
         name="message-twice",
         wrong="a Pub/Sub message in a duplicated frame is delivered twice",
         rule="messages are delivered once, in publication order",
-        replacements=((PubSub, "_accept_publication", always(True)),),
+        replacements=((PublicationReceiver, "_accept", deliver_duplicates),),
         plan=world(bad_links(), BRIEF_PARTITIONS),
+        per_second=60,
+    ),
+    mutant(
+        name="message-overtaken",
+        wrong="PUBLISH replies before the other nodes have delivered its message",
+        rule="a message that is published after another's reply arrives after it",
+        replacements=((PublicationSender, "_replies_of", hold_no_reply),),
+        plan=world(bad_links(), BRIEF_PARTITIONS),
+        per_second=60,
+    ),
+    mutant(
+        name="message-gap-hidden",
+        wrong="a node keeps its subscribers although a peer has skipped their messages",
+        rule="a subscriber that may have missed a message is disconnected",
+        replacements=((PubSub, "_on_missed", always(None)),),
+        plan=world(quick(), often("isolate", 2000, 1200, 1500)),
         per_second=60,
     ),
     mutant(

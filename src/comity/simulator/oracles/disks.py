@@ -211,6 +211,10 @@ class DiskOracle:
         leader = self._history_of(group).leader_logs.get(term) if log.term == term else None
         if leader and index > log.base and leader.term_at(index) not in (log.term_at(index), None):
             self._report(group, f"it acknowledges entry {index} in term {term}, but has stored another")
+        # Terms never fall within a log. This binds a node of an abandoned history too.
+        leader = self.histories.groups[group].leader_logs.get(term) if log.term == term else None
+        if leader and index <= log.base and (leader.term_at(index) or 0) > log.base_term:
+            self._report(group, f"it acknowledges entry {index} in term {term}, but has compacted another")
         if self.counts:
             indexes = self.histories.groups[group].acknowledged.setdefault(term, {})
             if index > indexes.get(self.node, 0):

@@ -75,7 +75,7 @@ class RewindSimulation(Simulation):
         operator.join_gateways()
         operator.wait_for_rest()
         create = ("KEYSPACE", "CREATE", KEYSPACE, "REPLICATION", plan.replication, "SHARDS", plan.shards)
-        reads = ("OPTION", "reads", "confirm") if plan.replication == "chain" and not plan.lease_ms else ()
+        reads = ("OPTION", "reads", "lease") if plan.lease_ms else ()
         operator.administer([Request((*create, *reads))])
         operator.wait_for_rest()
         operator.administer([Request(("CONFIG", "SET", f"{each}comity-changes", "yes")) for each in PREFIXES])

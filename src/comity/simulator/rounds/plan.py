@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from comity.keyspaces.catalogue import ENGINE
 from comity.keyspaces.feeds import MAX_BYTES, RETENTION, SWITCH
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.replica import SeededRng
@@ -20,13 +21,17 @@ from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
-from comity.simulator.rounds.themes import with_multi_key_commands, with_themes
+from comity.simulator.rounds.themes import (
+    with_multi_key_commands,
+    with_ordered_pipelines,
+    with_themes,
+    with_whole_database_commands,
+)
 from comity.simulator.rounds.thresholds import (
     FIRST_BATCH_ROWS,
     INDEXING_THRESHOLDS,
     LONG_REQUEST_THRESHOLDS,
     SLOW_HARDWARE_THRESHOLDS,
-    WORK_BUDGETS,
     draw_thresholds,
 )
 from comity.simulator.settings import Case, Fault, Hardware, Round, Session, Settings
@@ -82,14 +87,11 @@ def generated_case(
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
     features = with_documents(SeededRng(seed, "generated documents"), features, searches)
     if prefixes != ("",):
-        # Database 0 cannot be swapped while it has keyspaces. What a script's flush does to them depends on
-        # the group in which the script runs.
-        flushes = features.flushes and not (features.scripts or features.functions)
-        features = replace(features, swaps=False, flushes=flushes)
+        features = replace(features, swaps=False)  # Database 0 cannot be swapped while it has keyspaces.
     if (stream.chance(0.15) or mixed) and mixed is not None and not feeds:
-        settings = replace(settings, thresholds=thresholds)
         settings, faults, features = with_upgrade(stream, count, settings, faults, features)
-        thresholds = settings.thresholds
+        if prefixes != ("",) and (features.scripts or features.functions):
+            features = replace(features, flushes=False)  # A script in a spared keyspace may not flush.
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
     # A node without a replica cannot see that a keyspace is full until a command writes to it, and one that
@@ -135,6 +137,8 @@ def _with_all_themes(
     rounds = with_themes(SeededRng(seed, "generated themes"), features, rounds, NODES, feeds)
     if not has_shards:
         return rounds
+    rounds = with_ordered_pipelines(SeededRng(seed, "generated pipelines"), features, rounds, NODES)
+    rounds = with_whole_database_commands(SeededRng(seed, "generated flushes"), features, rounds, NODES)
     return with_multi_key_commands(SeededRng(seed, "generated multi-key commands"), features, rounds, NODES)
 
 
@@ -263,12 +267,10 @@ def with_upgrade(
     stream: SeededRng, rounds: int, settings: Settings, faults: tuple[Fault, ...], features: Features
 ) -> tuple[Settings, tuple[Fault, ...], Features]:
     """Start in the previous format, and add a rolling upgrade in place of most faults."""
-    thresholds = {name: value for name, value in settings.thresholds.items() if name not in WORK_BUDGETS}
-    features = replace(features, listings=False)  # Format 10 validates a script's listings.
     return (
-        replace(settings, earlier=tuple(range(1, NODES + 1)), thresholds=thresholds),
+        replace(settings, earlier=tuple(range(1, NODES + 1))),
         (*faults[:1], *_upgrade(stream, rounds)),
-        replace(features.lacking(_NEWEST_COMMANDS), upgrades=True, analysis="plain"),
+        replace(features.lacking(_NEWEST_COMMANDS), upgrades=True),
     )
 
 
@@ -339,7 +341,7 @@ class RoundPlanner:
         self._probes = stream.chance(0.3) and not is_focused
         self._stampedes = stream.pick((0.0, 0.2, 0.5))
         self._migrates = stream.chance(0.2) or is_focused
-        if features.searches:  # Only a search of one shard is linearizable, so some seeds keep their layout.
+        if features.searches:  # A search of one shard takes other paths, so some seeds keep their layout.
             self._migrates = stream.chance(0.6)
         self._kills = (features.scripts or features.functions) and stream.chance(0.15)
         self._is_full = False
@@ -350,7 +352,7 @@ class RoundPlanner:
         settings = (
             (self._kills, "busy-reply-threshold", 2),
             (stream.chance(0.1), "comity-trace-one-in", 2),
-            (stream.chance(0.1), "notify-keyspace-events", "KEA"),
+            (stream.chance(0.1) and self._protocol != ENGINE, "notify-keyspace-events", "KEA"),
         )
         first_setup += [command("CONFIG", "SET", name, value) for is_on, name, value in settings if is_on]
         # A feed or an index is most at risk when a fault strikes a migration.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -11,10 +11,8 @@ from comity.simulator.commands.shrinking import smaller
 from comity.simulator.settings import Case, Round, Session
 from comity.simulator.simulation import Result
 
-Item = TypeVar("Item")
 
-
-def _fewer(items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:
+def _fewer[Item](items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:
     """Yield `items` without all of them, without each half, and so on, the later ones first."""
     size = len(items)
     while size:

@@ -158,9 +158,8 @@ class RoundsSimulation(Simulation):
             for client, session in zip(clients, plan.sessions, strict=True)
             for history in client.histories * session.is_checked
         ]
-        earliest_ms = allowed.earliest_ms(min(times_ms), before)
         latest_ms = max(*times_ms, observer.log_time_ms())
-        rules = self._rules(earliest_ms, latest_ms)._replace(causes=frozenset(causes))
+        rules = self._rules(min(times_ms), latest_ms)._replace(causes=frozenset(causes))
         if allowed.BACKEND in causes:
             stored = (*before.items(), *self._data.items())
             lingering = {key for key, value in stored if 0 < value.expires_ms <= latest_ms}

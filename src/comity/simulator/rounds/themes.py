@@ -114,6 +114,28 @@ def with_multi_key_commands(
     return (*earlier, replace(themed, sessions=(*sessions, *unchecked)), last)
 
 
+def with_whole_database_commands(
+    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int
+) -> tuple[Round, ...]:
+    """Give the last round but two the theme `whole_database_commands`, under the rules of `with_themes`."""
+    if len(rounds) < 4 or features.upgrades or stream.chance(0.5):
+        return tuple(rounds)
+    unchecked = [session for session in rounds[-3].sessions if not session.is_checked]
+    sessions = _Themes(stream, features, nodes).whole_database_commands()
+    return (*rounds[:-3], replace(rounds[-3], sessions=(*sessions, *unchecked)), *rounds[-2:])
+
+
+def with_ordered_pipelines(
+    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int
+) -> tuple[Round, ...]:
+    """Give the last round but three the theme `ordered_pipelines`, under the rules of `with_themes`."""
+    if len(rounds) < 5 or features.upgrades or not stream.chance(THEMED_SHARE):
+        return tuple(rounds)
+    unchecked = [session for session in rounds[-4].sessions if not session.is_checked]
+    sessions = _Themes(stream, features, nodes).ordered_pipelines()
+    return (*rounds[:-4], replace(rounds[-4], sessions=(*sessions, *unchecked)), *rounds[-3:])
+
+
 class _Themes:
     """Each public method returns the sessions of one round."""
 
@@ -176,6 +198,40 @@ class _Themes:
             [self._write("string", keys[at % 2]) if in_turn else store() for at in range(6)],
             [change() for _ in range(6)],
             [on_both("MGET", "MGET", "EXISTS", "TOUCH") for _ in range(12)],
+        )
+
+    def whole_database_commands(self) -> list[Session]:
+        """One client sets two keys together and another flushes, so a third must find both or neither."""
+        stream, keys = self._stream, self._distant_keys("flushed")
+        listings = command("KEYS", "*flushed*"), command("DBSIZE")
+
+        def read() -> Step:
+            listing = (stream.pick(listings),)
+            choices: list[Step] = [Transaction(listing), Script(listing, tuple(keys[:1]))]
+            return stream.pick([*choices, *[command("MGET", *keys)] * 3])
+
+        return self._sessions(
+            [command("MSET", *(word for key in keys for word in (key, value))) for value in range(6)],
+            [command(stream.pick(("FLUSHDB", "FLUSHALL"))) for _ in range(3)],
+            [read() for _ in range(12)],
+        )
+
+    def ordered_pipelines(self) -> list[Session]:
+        """Two clients write two keys in turn, in one pipeline. A third must not see only later writes."""
+        stream, keys = self._stream, self._distant_keys("ordered")
+
+        def writes(order: list[str]) -> Step:
+            return Pipeline(tuple(self._write("counter", key) for key in order * 2))
+
+        def read() -> Step:
+            reads = Pipeline(tuple(self._read("counter", key) for key in stream.shuffled(keys)))
+            choices: list[Step] = [reads, command("MGET", *keys)]
+            return stream.pick(choices)
+
+        return self._sessions(
+            [writes(keys) for _ in range(3)],
+            [writes(keys[::-1]) for _ in range(3)],
+            [read() for _ in range(8)],
         )
 
     def crossed_listings(self) -> list[Session]:

@@ -13,9 +13,6 @@ from comity.replica import SeededRng
 from comity.simulator.mutants.mutation import Replacement
 from comity.store.scripts import lua
 
-WORK_BUDGETS = ("ReplicatedLimits.visited_per_entry", "ReplicatedLimits.made_per_entry")
-"""Before format 10, a command that exceeds these fails."""
-
 THRESHOLDS: dict[str, tuple[int, ...]] = {
     # Work budgets
     "ReplicatedLimits.visited_per_entry": (1, 8, 40),

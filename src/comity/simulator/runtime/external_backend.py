@@ -91,7 +91,7 @@ class SimulatedEngine:
         return self.fences[space.name] == ERASED
 
     def guard_fences(self) -> None:
-        """Do nothing, because no earlier release runs in a simulation."""
+        """Do nothing, because no other release uses a simulated backend."""
 
     def _rows(self, space: Space) -> dict[bytes, Row]:
         """Check the fencing epoch of `space`, and return its rows."""

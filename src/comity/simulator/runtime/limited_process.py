@@ -86,7 +86,8 @@ class LimitedProcess(Process):
         self.world.after(self._spent_ns, send, self.generation)
 
     def _open_engine(self) -> Engine:
-        return cast("Engine", MeteredEngine(self.engine, partial(self._charge, self._hardware.read_us)))
+        on_read = partial(self._charge, self._hardware.read_us)
+        return cast("Engine", MeteredEngine(super()._open_engine(), on_read))
 
     def _watch_replica(self, group: Replica) -> None:
         super()._watch_replica(group)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
-from comity.formats.versions import SUPPORTED, WITH_RANDOM_INCARNATIONS, Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.fast_path import CollectedOutput
@@ -33,8 +33,9 @@ from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
 from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.repairs import DamagedEngine, SimulatedRepair
 from comity.simulator.runtime.stored_files import SimulatedFiles
+from comity.simulator.runtime.tombstones import TombstoneEngine
 from comity.simulator.runtime.volume import Volume
-from comity.simulator.settings import Case, DelayKind
+from comity.simulator.settings import DelayKind
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
@@ -87,11 +88,6 @@ from the first boot.
 """
 
 
-def _earlier_formats(case: Case) -> Formats:
-    """Return the formats before an upgrade. A rolled-back copy must predate the random incarnations."""
-    return Formats(SUPPORTED.oldest, WITH_RANDOM_INCARNATIONS - 1) if case.rollback else PREVIOUS_FORMATS
-
-
 class Process:
     """A node's machine (disk and clock), and the process running on it, if any.
 
@@ -131,7 +127,7 @@ class Process:
         self.is_busy = False
         """Whether the event loop is occupied, which only that of a `LimitedProcess` can be."""
         self.permanently_failed = False
-        self.formats = _earlier_formats(self.case) if number in settings.earlier else SUPPORTED
+        self.formats = PREVIOUS_FORMATS if number in settings.earlier else SUPPORTED
         """The cluster format versions that the installed release supports."""
         self.crash_in_turn = False
         """Whether to crash partway through the next turn that sends a frame or a reply, or writes
@@ -305,7 +301,8 @@ class Process:
         host.fast_path.connect(self._step_output.functions)
 
     def _open_engine(self) -> Engine:
-        return self.engine
+        limit = self.case.settings.scan_tombstones
+        return cast("Engine", TombstoneEngine(self.engine, limit)) if limit else self.engine
 
     def _watch_replica(self, group: Replica) -> None:
         is_dormant = self.host is not None and self.host.config.is_dormant  # Then it ignores its disk.

@@ -1,4 +1,4 @@
-"""A client that subscribes to a node's switches and asks it questions, on one RESP3 connection."""
+"""A client that asks a node questions and may subscribe to its switches, on one RESP3 connection."""
 
 from __future__ import annotations
 
@@ -21,17 +21,24 @@ def node_at(host: str) -> int:
 class SentinelClient(RespConnection):
     """Follows the master of one keyspace, and checks each announcement as it arrives."""
 
-    def __init__(self, cluster: Cluster, node: int, operator: Operator, name: str) -> None:
+    def __init__(self, cluster: Cluster, node: int, operator: Operator, name: str, subscribes: bool) -> None:
         super().__init__(cluster, node)
         self._operator, self._name = operator, name
         self._replies: list[Any] = []
         self.switches = 0
+        self.subscribes = subscribes
         self.master = 0
-        """The master according to the first answer, and to the announcements since."""
+        """The master according to the first answer, and to the announcements or polls since."""
         self.open("sentinel-client:1")
         self._call("HELLO 3")
         self.master = self.named_master()
-        self._call("SUBSCRIBE +switch-master")
+        if subscribes:
+            self._call("SUBSCRIBE +switch-master")
+
+    def poll(self) -> None:
+        """Follow the sentinel's answer, as the clients do that do not subscribe."""
+        if not self.subscribes:
+            self.master = self.named_master()
 
     def ask(self, subcommand: str) -> Any:
         """Return the reply to a SENTINEL subcommand about the keyspace."""

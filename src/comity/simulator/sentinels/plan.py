@@ -21,6 +21,8 @@ def sentinel_case(seed: int) -> Case:
     stream = SeededRng(seed, "sentinels")
     faults = [each[seed % len(each)] for each in (PARTITIONS, OTHER_FAULTS)]
     steps = stream.shuffled([*faults, "move", "move", "resubscribe"])
+    for step in ("unsubscribe some", "unsubscribe all"):
+        steps.insert(SeededRng(seed, step).pick(list(range(len(steps) + 1))), step)
     if stream.chance(0.4):  # Nodes exchange heartbeats only once there is a second keyspace.
         steps.insert(0, "create")
     if "cut master" in faults:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import groupby
 
 from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import DEFAULT
+from comity.replica import SeededRng
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.harness.operator import Operator
 from comity.simulator.harness.request_client import Request
@@ -20,6 +22,8 @@ from comity.units import MILLISECOND_NS
 DETECTION_NS = 4000 * MILLISECOND_NS
 """The time after which every answer must reflect a fault."""
 SETTLING_NS = 1200 * MILLISECOND_NS
+AGREEMENT_NS = 800 * MILLISECOND_NS
+"""The time in which sentinels must agree after their first questions, or after a move."""
 QUESTIONS_PER_MOVE = 5
 
 
@@ -47,24 +51,36 @@ class SentinelSimulation(Simulation):
         for step in self.case.sentinels:
             self._step = step
             if step == "resubscribe":
-                while self._sentinels:
-                    self._sentinels.popitem()[1].close()
+                self._close(self.cluster.processes)
             if step in ("move", "resubscribe"):
                 self._move_leader()
+            elif step.startswith("unsubscribe"):
+                self._move_with_few_subscribers(step.endswith("all"))
             elif step == "strand":
                 Stranding(self.cluster).run(self._sentinels[1].master)
             elif step != "create":
                 self._take_away(*step.split())
             self._recover()
 
-    def _recover(self) -> None:
+    def _close(self, nodes: Collection[int]) -> None:
+        for node in nodes:
+            self._sentinels.pop(node).close()
+
+    def _recover(self, subscribes: bool = True) -> None:
+        """Wait for the cluster to heal, replace the missing clients, and check all answers."""
         self._operator.extend_deadline()
         self._operator.wait_for_rest()
         self.world.run_until(self.world.now_ns + SETTLING_NS)
         for node in self.cluster.processes:
             if node not in self._sentinels or not self._sentinels[node].connection:
-                self._sentinels[node] = SentinelClient(self.cluster, node, self._operator, self._name)
-            self._check_connected(self._sentinels[node], away=())
+                client = SentinelClient(self.cluster, node, self._operator, self._name, subscribes)
+                self._sentinels[node] = client
+        self.world.run_until(self.world.now_ns + AGREEMENT_NS)
+        for client in self._sentinels.values():
+            client.poll()
+            self._check_connected(client, away=())
+        for client in self._sentinels.values():
+            self._expect(client, "the master that all must name", client.master, self._sentinels[1].master)
 
     # -- changes
 
@@ -77,16 +93,56 @@ class SentinelSimulation(Simulation):
         return node % len(self._voters) + 1
 
     def _move_leader(self) -> None:
-        """Neither an announcement nor an answer may make a subscriber reconnect, even during the move."""
+        """While there is a subscriber, no client may have to reconnect, even during the move."""
         masters = {client: client.master for client in self._sentinels.values()}
-        kind = "transfer" if self._name == DEFAULT else "gather-leaders"
-        self.nemesis.inject(Fault(at_ms=0, kind=kind, nodes=(self._after(self._leader()),)))
+        self._transfer_to(self._after(self._leader()))
         for pause_ns in (*[0] * QUESTIONS_PER_MOVE, SETTLING_NS // 4):
             self.world.run_until(self.world.now_ns + pause_ns)
             for client, master in masters.items():
                 self._expect(client, "the master", {client.named_master(), client.master}, {master})
 
+    def _move_without_subscribers(self) -> None:
+        """Each sentinel must go straight from the former leader to the new one."""
+        old = self._leader()
+        new = self._after(old)
+        answers = {client: [old] for client in self._sentinels.values()}
+        self._transfer_to(new)
+        for client in [*answers] * QUESTIONS_PER_MOVE:
+            answers[client].append(client.named_master())
+        self._prefer(new)
+        for client, named in answers.items():
+            named.append(client.named_master())
+            self._expect(client, "the masters", [node for node, _ in groupby(named)], [old, new])
+
+    def _move_with_few_subscribers(self, has_none: bool) -> None:
+        """Move the leader while the clients of some or all nodes only ask."""
+        nodes = SeededRng(self.case.seed, "subscribers").shuffled(list(self.cluster.processes))
+        polled = nodes if has_none else nodes[1 + self.case.seed % 2 :]
+        self._close(polled)
+        self._prefer(self._leader())
+        self._recover(subscribes=False)
+        if has_none:
+            self._move_without_subscribers()
+        else:
+            self._move_leader()
+        self._recover()
+        self._close(polled)
+
+    def _transfer_to(self, node: int) -> None:
+        kind = "transfer" if self._name == DEFAULT else "gather-leaders"
+        self.nemesis.inject(Fault(at_ms=0, kind=kind, nodes=(node,)))
+
+    def _prefer(self, node: int) -> None:
+        """Keep the leadership from returning to another preferred leader."""
+        if self._name != DEFAULT:
+            self._operator.administer([Request(("KEYSPACE", "LEAD", NAME, node))])
+        while self._leader() != node:
+            self._operator.wait("the preferred leader does not lead")
+        self.world.run_until(self.world.now_ns + AGREEMENT_NS)
+
     def _take_away(self, how: str, whom: str) -> None:
+        if how == "estrange":
+            self._prefer(self._leader())
         master, leader = self._sentinels[1].master, self._leader()
         away = {
             "master": [self._after(leader) if (how, master) == ("estrange", leader) else master],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -16,7 +16,6 @@ from comity.simulator.shrinking import reductions
 from comity.simulator.simulation import Result, Simulation
 from comity.simulator.workload_table import Reduction, ShrinkStep, workload_of
 
-Item = TypeVar("Item")
 Run = Callable[[Case, Callable[[Simulation], None] | None], Result]
 """A function that runs a case, after passing its simulation to the optional callback."""
 
@@ -252,7 +251,7 @@ def _digest(case: Case) -> bytes:
     return blake2b(msgspec.json.encode(case), digest_size=16).digest()
 
 
-def minimise(items: Sequence[Item], fails: Callable[[Sequence[Item]], bool]) -> list[Item]:
+def minimise[Item](items: Sequence[Item], fails: Callable[[Sequence[Item]], bool]) -> list[Item]:
     """Return a subsequence of `items` that still fails and from which no single item can be removed.
 
     `fails` tests a subsequence. It is never called with the full list, which is assumed to fail.

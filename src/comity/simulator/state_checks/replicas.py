@@ -9,6 +9,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
 from comity.simulator.state_checks.groups import SUMMARY, Group, summary_of
 from comity.simulator.state_checks.images import Image, context_of, difference, image_of
+from comity.simulator.state_checks.locks import check_locks
 from comity.simulator.state_checks.migrations import Migrations, check_no_write
 from comity.simulator.state_checks.steps import RuleBroken, broken
 from comity.simulator.state_checks.stored_state import check_stored_state
@@ -104,10 +105,12 @@ class _Observer:
     def apply(self, index: int, term: int, payload: bytes) -> list[Answer]:
         try:
             if self._is_first(index, (term, xxh3_64_intdigest(payload))):
-                return self._apply_first(index, term, payload)
-            answers = self._apply(index, term, payload)
-            if self._checks.may_read_keys:
-                self._compare(index)
+                answers = self._apply_first(index, term, payload)
+            else:
+                answers = self._apply(index, term, payload)
+                if self._checks.may_read_keys:
+                    self._compare(index)
+            check_locks(self._machine)
         except RuleBroken as error:
             raise self._violation(error, index) from None
         return answers

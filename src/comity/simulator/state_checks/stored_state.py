@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -24,7 +23,6 @@ REPEATED_REQUESTS = 6
 """About how many requests of each kind are repeated."""
 _NEW_TRANSACTION = msgspec.msgpack.encode(((0, 1, 1), []))
 _NEWEST_CATALOGUE = b"%d" % (1 << 62)
-_Item = TypeVar("_Item")
 
 
 def check_stored_state(group: Group, machine: StateMachine, flushed: Image, origins: Sequence[int]) -> None:
@@ -49,7 +47,7 @@ def check_stored_state(group: Group, machine: StateMachine, flushed: Image, orig
             broken("exactly-once", f"a retry would be executed again: {args!r:.300}")
 
 
-def _some(items: list[_Item]) -> list[_Item]:
+def _some[Item](items: list[Item]) -> list[Item]:
     """Return the last item and evenly spaced earlier ones."""
     return items[:: -1 - len(items) // REPEATED_REQUESTS]
 

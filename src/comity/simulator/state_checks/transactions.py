@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from comity.formats import resp
 from comity.simulator.state_checks.images import cell_of, context_of
 from comity.simulator.state_checks.reads import changed_key, reads_of_keys
 from comity.simulator.state_checks.steps import broken, run_counting
@@ -46,6 +47,8 @@ class Outcomes:
     stages: dict[TxnId, dict[int, Stage]] = field(default_factory=dict)
     given_up: set[int] = field(default_factory=set)
     """The groups whose votes the others may have to do without, because of a drop or of FORCE."""
+    revoked: set[tuple[TxnId, int]] = field(default_factory=set)
+    """The yes votes that were aborted in a pipeline with `CONSENT`, whose groups decide independently."""
 
     def groups_at(self, name: TxnId, stage: Stage) -> list[int]:
         """Return the groups in which a transaction is at this stage."""
@@ -118,6 +121,8 @@ class Participant:
         stages, vote = self.outcomes.stages.setdefault(name, {}), self.votes.pop(name, None)
         if commits:
             self._check_commit(machine, name, participants, vote)
+        elif vote and two_phase.CONSENT in participants:
+            self.outcomes.revoked.add((name, self.group))
         elif vote and (others := self.outcomes.groups_at(name, Stage.COMMITTED)):
             broken(KIND, f"{name} was aborted, but has committed in the groups {others}")
         reply, count = run_counting(handler, context_of(machine), args)
@@ -128,12 +133,14 @@ class Participant:
             stages[self.group] = Stage.COMMITTED if commits else Stage.ABORTED
         if vote and commits:
             self.awaited.add(name)
+        if commits and reply == resp.OK and (name, self.group) in self.outcomes.revoked:
+            broken(KIND, f"the commit of {name} was confirmed after its abort")
         return reply, vote if commits else None
 
     def _check_commit(self, machine: StateMachine, name: TxnId, groups: list[int], vote: Vote | None) -> None:
         stages = self.outcomes.stages[name]
-        for group in {self.group, *groups} - self.outcomes.given_up:
-            if stages.get(group) in (None, Stage.ABORTED):
+        for group in {self.group, *groups} - self.outcomes.given_up - {two_phase.CONSENT}:
+            if stages.get(group) in (None, Stage.ABORTED) and (name, group) not in self.outcomes.revoked:
                 broken(KIND, f"{name} was committed, but group {group} has not prepared it, or has aborted")
         for key, stamp in vote.stamps.items() if vote else ():
             if cell_of(machine, key)[1:] != stamp:

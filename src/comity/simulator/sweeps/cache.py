@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from comity.replica import EVENTUAL, LINEARIZABLE, SeededRng
+from comity.replica import EVENTUAL, LINEARIZABLE, SESSION, SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.request_client import Request, RequestClient
 from comity.simulator.runtime.cluster import Cluster
@@ -19,8 +19,6 @@ OWN_JUNK, RIVAL_JUNK = "old-junk", "rival-junk"
 """The starts of their names. Rivals that deleted the same keys would simply take turns."""
 LEAD_MS = 100
 """The time for storing them."""
-LAG_MS = 50
-"""How long a follower may return an expired entry: until the next log entry has reached it."""
 SKEW_MS = len(NODES)
 PROMPT_MS = 120
 """The time for a read that has no reason to wait."""
@@ -95,7 +93,7 @@ class Cache:
                 client.send(make(client.node))
 
     def _read_expired(self, node: int) -> list[Request]:
-        if not (count := self._expired_by(self._now_ms() - LAG_MS)):
+        if not (count := self._expired_by(self._now_ms())):
             return []
         name = str(count - 1)
         words: tuple[str, ...]
@@ -103,10 +101,10 @@ class Cache:
             words = self._stream.pick((("HGET", self._hash, name), ("HEXISTS", self._hash, name)))
         else:
             words = (self._stream.pick(("GET", "GET", "EXISTS", "KEYS")), self._prefix + name)
-        level = self._stream.pick((LINEARIZABLE, EVENTUAL))
+        level = self._stream.pick((LINEARIZABLE, SESSION, EVENTUAL))
 
         def check(outcome: str, reply: Any) -> None:
-            if outcome == "ok" and reply and node not in self.lagging:
+            if outcome == "ok" and reply:
                 raise ViolationFound("expiry", f"{words} at {level} has found an expired entry", node)
 
         return [Request(("COMITY.CONSISTENCY", level)), Request(words, check)]

@@ -67,12 +67,15 @@ def sweep_case(seed: int) -> Case:
     listing = stream.pick(("scan", "keys") if is_sharded else tuple(LISTINGS))
     node = GATEWAY if trouble == PAUSE else stream.pick(VOTERS if trouble else NODES)
     sweep = Sweep(listing=listing, node=node, run_ms=run_ms, is_sharded=is_sharded, trouble=trouble)
+    thresholds = {"short scripts.slice_work": 50 * SLICE_WORK, "long scripts.slice_work": SLICE_WORK}
+    if not trouble:
+        thresholds["ReplicatedLimits.reclaimed_per_entry"] = 1  # A few keys then make a backlog.
     settings = Settings(
         gateways=(GATEWAY,),
         latency_us=2_000,
         loop_us=(20, 200),
         fast_path=stream.pick((0.0, 1.0)),
         listeners=False,
-        thresholds={"short scripts.slice_work": 50 * SLICE_WORK, "long scripts.slice_work": SLICE_WORK},
+        thresholds=thresholds,
     )
     return Case(seed=seed, nodes=GATEWAY, duration_ms=0, settings=settings, sweeps=sweep)

@@ -14,7 +14,8 @@ from comity.simulator.runtime.clock import NodeClock
 from comity.simulator.runtime.process import WALL_START_MS
 from comity.simulator.settings import Case, Fault, Sweep
 from comity.simulator.simulation import Result, Simulation
-from comity.simulator.sweeps.cache import LAG_MS, PROMPT_MS, RIVAL_JUNK, Cache
+from comity.simulator.sweeps.backlog import race_brief_keys
+from comity.simulator.sweeps.cache import PROMPT_MS, RIVAL_JUNK, Cache
 from comity.simulator.sweeps.plan import (
     CRASH,
     DEAF,
@@ -32,8 +33,12 @@ from comity.units import MILLISECOND_NS
 
 STEP_MS = 10
 """The time between two requests of each kind of client."""
+SETTLE_MS = 50
+"""Longer than a commit takes. A read that waits this long waits for the script."""
 DEAF_MS, DOWN_MS = 600, 2_100
 """A deaf node recovers before it would start an election, and a crashed one only after its hold has ended."""
+UNHEARD_MS = 1_800
+"""As long as the entries keep expiring."""
 RIVAL_PAUSE_MS = 130
 RUN_PAUSES_MS = (1_100, 1_100)
 """Each is shorter than the lease of a stop. Together they exceed the age at which a vote is abandoned."""
@@ -64,6 +69,8 @@ class SweepSimulation(Simulation):
         self._recover()
         self.began_ns = self.world.now_ns
         self._run_sweep(sweep)
+        if not (sweep.trouble or sweep.is_sharded):
+            race_brief_keys(self.cluster, self._operator, self._now_ms)
 
     def _recover(self) -> None:
         self._operator.extend_deadline()
@@ -75,7 +82,7 @@ class SweepSimulation(Simulation):
     def _run_sweep(self, sweep: Sweep) -> None:
         cache = Cache(self.cluster, sweep, self._now_ms)
         self._operator.administer(cache.contents())
-        self._use_for(cache, 2 * LAG_MS)
+        self._use_for(cache, 2 * SETTLE_MS)
         leader = self.cluster.leader()
         assert leader is not None
         node, other = sweep.node, next(each for each in VOTERS if each not in (leader.number, sweep.node))
@@ -100,7 +107,7 @@ class SweepSimulation(Simulation):
             raise ViolationFound("starved", f"{sweep} has got {cache.reply or 'no reply'}", node)
         if sweep.trouble == RIVAL and not rival.outcomes["ok"]:
             raise ViolationFound("starved", f"the rival of {sweep} has not finished", other)
-        self._use_for(cache, 2 * LAG_MS)
+        self._use_for(cache, 2 * SETTLE_MS)
         for each in (client, rival, *cache.clients):
             while each.unanswered:
                 self._operator.wait(f"{each.unanswered[0][1].words[0]} has no reply")
@@ -114,12 +121,12 @@ class SweepSimulation(Simulation):
 
     def _disturb_links(self, cache: Cache, trouble: str, leader: int, node: int, other: int) -> None:
         if trouble == UNHEARD:
-            self._deafen(cache, other, [node])
+            self._deafen(cache, other, [node], UNHEARD_MS)
         elif trouble == DEAF:
             # It knows of no hold, so a write that it sends during the stop reaches the log.
             cache.lagging, cache.silent = {other}, {other, GATEWAY}
-            self._use_for(cache, LAG_MS)
-            self._deafen(cache, other, NODES)
+            self._use_for(cache, SETTLE_MS)
+            self._deafen(cache, other, NODES, DEAF_MS)
         elif trouble == DISTANT:
             cache.lagging = {node, GATEWAY}
             link = (leader, node)
@@ -127,12 +134,14 @@ class SweepSimulation(Simulation):
                 Fault(at_ms=0, kind="slow-link", nodes=link, duration_ms=DISTANT_MS, amount=SLOWDOWN)
             )
 
-    def _deafen(self, cache: Cache, node: int, peers: Iterable[int]) -> None:
+    def _deafen(self, cache: Cache, node: int, peers: Iterable[int], duration_ms: int) -> None:
         """Cut the links from some nodes to a follower."""
         cache.lagging.add(GATEWAY)
         for peer in peers:
             if peer != node:
-                self.nemesis.inject(Fault(at_ms=0, kind="one-way", nodes=(peer, node), duration_ms=DEAF_MS))
+                self.nemesis.inject(
+                    Fault(at_ms=0, kind="one-way", nodes=(peer, node), duration_ms=duration_ms)
+                )
 
     def _longest_wait_ms(self, cache: Cache, excluded: int) -> int:
         readers = [each for each in cache.readers if each.node not in (excluded, GATEWAY)]
@@ -141,7 +150,7 @@ class SweepSimulation(Simulation):
 
     def _await_stop(self, cache: Cache, excluded: int) -> bool:
         """Wait until a read waits for the script, and return whether one does."""
-        while self._longest_wait_ms(cache, excluded) < LAG_MS:
+        while self._longest_wait_ms(cache, excluded) < SETTLE_MS:
             if cache.reply is not None or self._now_ms() >= cache.end_ms:
                 return False
             self._use_for(cache, STEP_MS)

@@ -351,7 +351,7 @@ class SimulatedClient(RespConnection):
             if request.operation.kind == "token":
                 self._switch_node(request)
             elif request.operation.kind == "select" and request.replies != ["OK"]:
-                self.close()  # The cluster's format may not have databases yet.
+                self.close()  # The next commands would run in another database.
             return
         errors = self._errors(request)
         if not errors:

@@ -1,5 +1,5 @@
-"""Background clients that check client-side caching for missed invalidations, and Pub/Sub for duplicated or
-reordered messages.
+"""Background clients that check client-side caching for missed invalidations, and Pub/Sub for lost,
+duplicated or reordered messages.
 """
 
 from __future__ import annotations
@@ -9,17 +9,21 @@ from typing import Any
 
 import hiredis
 
+from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.groups.local import LogReplicaBase
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
 from comity.simulator.workloads.clients import encode_command
 from comity.simulator.workloads.connection import RespConnection
+from comity.simulator.workloads.published_messages import Inbox, Published
 from comity.units import MILLISECOND_NS
 
 TICK_NS = 40 * MILLISECOND_NS
 TIMEOUT_TICKS = 160
 """The number of ticks with a reply outstanding after which the client closes its connection."""
+NOTICE_TICKS = 100
+"""How long after recovery a subscriber that has missed a message may stay connected."""
 CHANNEL = "news"
 CACHED_KEY_COUNT = 4
 """Number of keys cached. Other clients write them constantly."""
@@ -28,12 +32,13 @@ CACHED_KEY_COUNT = 4
 class TrackingClient(RespConnection):
     """A client that caches reads with CLIENT TRACKING and publishes to a channel that it subscribes to."""
 
-    def __init__(self, cluster: Cluster, node: int) -> None:
+    def __init__(self, cluster: Cluster, node: int, published: dict[str, Published]) -> None:
         super().__init__(cluster, node)
         self.cache: dict[str, Any] = {}
         """Key -> the value read, until it is invalidated."""
-        self.expected_replies: deque[str] = deque()
-        """For each outstanding reply, the key being read, or "" for another command."""
+        self.expected_replies: deque[str | Published] = deque()
+        """For each outstanding reply, the key being read, the message being published, or ""."""
+        self.published, self.inbox = published, Inbox(published)
         self.last_sequence: dict[str, int] = {}
         """The last sequence number received from each publishing connection."""
         self.published_count = 0
@@ -45,12 +50,13 @@ class TrackingClient(RespConnection):
             return
         self.open(f"listener{self.node}")
         self.last_sequence.clear()
+        self.inbox = Inbox(self.published)
         self._send("HELLO", 3)
         self._send("CLIENT", "TRACKING", "ON")
         self.write(encode_command("SUBSCRIBE", CHANNEL))
 
-    def _send(self, *words: str | int, key: str = "") -> None:
-        self.expected_replies.append(key)
+    def _send(self, *words: str | int, subject: str | Published = "") -> None:
+        self.expected_replies.append(subject)
         self.write(encode_command(*words))
 
     def _tick(self) -> None:
@@ -70,11 +76,17 @@ class TrackingClient(RespConnection):
             self.close()
         elif not self.expected_replies:
             self._abandon_blocking_pop()
-            self.published_count += 1
-            self._send("PUBLISH", CHANNEL, f"{self.connection} {self.published_count}")
+            self._publish()
             key = f"{self.cluster.trial.prefix}register{self.published_count % CACHED_KEY_COUNT}"
             if key not in self.cache:
-                self._send("GET", key, key=key)
+                self._send("GET", key, subject=key)
+
+    def _publish(self) -> None:
+        self.published_count += 1
+        text, host = f"{self.connection} {self.published_count}", self.cluster.processes[self.node].host
+        is_guaranteed = host is not None and host.context.format >= WITH_ACKNOWLEDGED_MESSAGES
+        self.published[text] = Published(self.cluster.world.now_ns, is_guaranteed)
+        self._send("PUBLISH", CHANNEL, text, subject=self.published[text])
 
     def _abandon_blocking_pop(self) -> None:
         """Start a BLPOP that never completes on a new connection, and disconnect soon after."""
@@ -105,18 +117,24 @@ class TrackingClient(RespConnection):
         for reply in self.parse_replies(data):
             if isinstance(reply, hiredis.PushNotification):
                 self._on_push(list(reply))
-            # SUBSCRIBE failed, because the cluster format does not support Pub/Sub yet.
-            elif not self.expected_replies:
+            elif not self.expected_replies:  # SUBSCRIBE has failed.
                 self.close()
                 return
-            elif (key := self.expected_replies.popleft()) and not isinstance(reply, Exception):
-                self.cache[key] = reply
+            elif (subject := self.expected_replies.popleft()) and not isinstance(reply, Exception):
+                if isinstance(subject, Published):
+                    subject.replied_ns = self.cluster.world.now_ns
+                else:
+                    self.cache[subject] = reply
 
     def _on_push(self, message: list[Any]) -> None:
         if message[0] == "invalidate":
             for key in [*self.cache] if message[1] is None else message[1]:
                 self.cache.pop(key, None)
+        elif message[0] == "subscribe":
+            self.inbox.confirmed_ns = self.cluster.world.now_ns
         elif message[0] == "message":
+            if complaint := self.inbox.add(message[2]):
+                raise ViolationFound("message", complaint, self.node)
             who, _, number = message[2].partition(" ")
             if int(number) <= self.last_sequence.get(who, 0):
                 raise ViolationFound(
@@ -128,7 +146,17 @@ class TrackingClient(RespConnection):
             self.last_sequence[who] = int(number)
 
     def check(self) -> None:
-        """Check, after recovery, that every cached value matches the node's. Raises `ViolationFound`."""
+        """Check the cache and the messages after recovery. Raises `ViolationFound`."""
+        self._check_cache()
+        world = self.cluster.world
+        until_ns = world.now_ns
+        while self.connection and (missing := self.inbox.missing(until_ns)):
+            if world.now_ns > until_ns + NOTICE_TICKS * TICK_NS:
+                detail = f"a subscriber has missed message {missing[0]} and is still connected"
+                raise ViolationFound("message", detail, self.node)
+            world.run_until(world.now_ns + TICK_NS)
+
+    def _check_cache(self) -> None:
         host = self.cluster.processes[self.node].host
         if host is None or not self.connection:
             return

@@ -6,7 +6,9 @@ off. A subscriber that is never disconnected must see every write. See `Settings
 
 from __future__ import annotations
 
+from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS
 from comity.node.groups.base import GroupHandle
+from comity.node.runtime.dynamic_config import PARTIAL_NOTIFICATIONS
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.clients import encode_command
@@ -95,7 +97,10 @@ class NumberWriter(_BackgroundClient):
         elif not self.cluster.healed:
             self.ticks = 1
             if self.acknowledged < 0:
-                self.write(encode_command("CONFIG", "SET", "notify-keyspace-events", "K$"))
+                host = self.cluster.processes[self.node].host
+                may_exempt = host is not None and host.context.format >= WITH_PARTIAL_NOTIFICATIONS
+                exemption = (PARTIAL_NOTIFICATIONS, "yes") if may_exempt else ()
+                self.write(encode_command("CONFIG", "SET", "notify-keyspace-events", "K$", *exemption))
             else:
                 self.write(encode_command("SET", f"{self.key}{self.acknowledged + 1}", "written"))
 

@@ -128,7 +128,7 @@ def decode_records(ctx: CommandContext, records: Sequence[bytes]) -> list[Cell]:
             if number != STRING:
                 collections.append((at, KINDS[number], _checked(_DECODERS[number].decode(data))))
             cells[at] = data, index, expires_ms
-    except (msgspec.MsgspecError, struct.error, LookupError, RecursionError):
+    except msgspec.MsgspecError, struct.error, LookupError, RecursionError:
         raise CommandError(MALFORMED) from None
     for at, kind, found in collections:  # This may add rows, so it follows all checks.
         cells[at] = _built(kind, found, ctx.rows), index, cells[at][2]

@@ -8,7 +8,14 @@ from itertools import repeat
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
-from comity.formats.versions import (
+from comity.formats.versions import WITH_ABORTING_LIMITS
+from comity.store.bulk.loading import load_cells
+from comity.store.command import ONE_KEY, READ_ACCESS, command
+from comity.store.compat.arguments import integer, syntax_error
+from comity.store.compat.replies import bulk
+from comity.store.engines.layout import VALUE
+from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import (
     WITH_COLLECTIONS,
     WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
@@ -17,12 +24,6 @@ from comity.formats.versions import (
     WITH_SHORT_BACKLENS,
     WITH_WHOLE_REQUESTS,
 )
-from comity.store.bulk.loading import load_cells
-from comity.store.command import ONE_KEY, READ_ACCESS, command
-from comity.store.compat.arguments import integer, syntax_error
-from comity.store.compat.replies import bulk
-from comity.store.engines.layout import VALUE
-from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import (
@@ -34,11 +35,13 @@ from comity.store.rdb.payloads import (
     version_of_payload,
     with_footer,
 )
+from comity.store.rdb.reading import StringTooLongError
 from comity.store.rdb.runs import SmallValue
 from comity.store.state.change_feed import SET_EVENT, KeyChange
 from comity.store.state.context import TOO_LONG, CommandContext
+from comity.store.types.data_type import UnsupportedValueError
 from comity.store.types.elements import TOO_MANY_ELEMENTS, check_count
-from comity.store.types.registry import open_payload, type_of
+from comity.store.types.registry import open_payload, put_copy, type_of
 from comity.store.values.paged_string import as_string
 from comity.store.values.value import Value
 
@@ -123,7 +126,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
     if (value := _decode(ctx, data)) is None:
         ctx.delete(key)
     else:
-        ctx.put(key, value, expires_ms)
+        put_copy(ctx, key, value, expires_ms)
     return OK
 
 
@@ -138,7 +141,7 @@ def _decode(ctx: CommandContext, data: bytes) -> bytes | Value | None:
     version = version_of_payload(data)
     limit = _max_dump_bytes(ctx) + FOOTER_BYTES
     if len(data) > limit and ctx.format >= WITH_LARGE_REQUESTS:
-        raise CommandError(TOO_LONG)
+        raise LimitError(TOO_LONG, WITH_ABORTING_LIMITS)
     if not FOOTER_BYTES < len(data) <= limit or version > MAX_VERSION:
         raise CommandError(BAD_FOOTER)
     checksum = int.from_bytes(data[-8:], "little")
@@ -152,6 +155,8 @@ def _decode(ctx: CommandContext, data: bytes) -> bytes | Value | None:
             reader.check_count = partial(check_count, ctx)
         reader.long_backlens = ctx.format < WITH_SHORT_BACKLENS
         return codec.restore(ctx, reader)
+    except StringTooLongError, UnsupportedValueError:
+        raise LimitError(BAD_FORMAT, WITH_ABORTING_LIMITS) from None
     except FormatError:
         raise CommandError(BAD_FORMAT) from None
 
@@ -175,7 +180,7 @@ def restore_block(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _decode_all(ctx: CommandContext, payloads: list[bytes]) -> list[bytes | Value | None]:
     """Build all values or none. Together they have one command's limit on elements."""
     if sum(map(len, payloads)) > MAX_BLOCK_DUMP_BYTES:
-        raise CommandError(BLOCK_TOO_LARGE)
+        raise LimitError(BLOCK_TOO_LARGE, WITH_ABORTING_LIMITS)
     values, max_scanned = [], ctx.scanned_count + ctx.max_elements
     try:
         for payload in payloads:

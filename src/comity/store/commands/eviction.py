@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import FIRST, WITH_PACED_CLEANUP
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.engines.layout import ABSENT
+from comity.store.old_formats import WITH_PACED_CLEANUP
 from comity.store.state.context import CommandContext
 
 NAME = b"COMITY.EVICT"

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_CHANGE_FEED
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.feed.records import decode_settings, encode_page
+from comity.store.old_formats import WITH_CHANGE_FEED
 from comity.store.state.context import CommandContext
 
 

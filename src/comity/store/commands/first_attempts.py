@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
 from comity.store.compat.arguments import integer
+from comity.store.old_formats import WITH_SEARCH
 from comity.store.sessions.receipts import ANY_SCOPE, Receipt, digest_of
 from comity.store.state.context import CommandContext
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, TWO_KEYS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.state.context import CommandContext
 from comity.store.values.paged_string import String, as_string
 

@@ -6,8 +6,8 @@ A restart or a snapshot makes a replica forget its markers, so their flushes sta
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.formats.versions import WITH_MERGED_FLUSHES
 from comity.store.command import command
+from comity.store.old_formats import WITH_MERGED_FLUSHES
 from comity.store.state.context import CommandContext
 
 MARKERS = b"COMITY.MARKERS"

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, WITH_GATEWAYS, WITH_RECORD_BLOCKS
+from comity.formats.versions import FIRST
 from comity.store.bulk.blocks import records_in
 from comity.store.bulk.loading import load_records
 from comity.store.command import Apply, command
@@ -20,6 +20,7 @@ from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE, Cell
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_GATEWAYS, WITH_RECORD_BLOCKS
 from comity.store.sessions.client_sessions import ClientRecord
 from comity.store.state.change_feed import SET_EVENT, KeyChange
 from comity.store.state.context import CommandContext
@@ -178,7 +179,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     try:
         part = _decode(args[3])
         kind = KINDS[part.kind]
-    except (msgspec.MsgspecError, KeyError):
+    except msgspec.MsgspecError, KeyError:
         raise CommandError(MALFORMED) from None
     expires_ms = integer(args[2])
     if 0 < expires_ms <= ctx.now_ms:

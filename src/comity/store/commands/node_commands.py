@@ -12,6 +12,7 @@ from importlib.resources import files
 from typing import Any
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST
 from comity.store.command import Apply, Command, command, node_only
 from comity.store.commands.transactions import client
 from comity.store.compat.arguments import WRONG_DATABASE, arity_error, integer
@@ -42,6 +43,15 @@ def select(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 _LOG_HANDLERS: dict[str, Apply] = {"PING": ping, "ECHO": echo, "SELECT": select, "CLIENT": client}
+_OLD_FORMATS = {
+    **dict.fromkeys(["COMITY.DESTRUCTIVE", "COMITY.CHANGES", "COMITY.WRITES"], 10),
+    **dict.fromkeys(["FT.CREATE", "FT.SEARCH", "FT.INFO", "FT._LIST", "FT.DROPINDEX"], 10),
+    **dict.fromkeys(["FT.ALTER", "FT.ALIASADD", "FT.ALIASUPDATE", "FT.ALIASDEL"], 11),
+    **dict.fromkeys(["FT.AGGREGATE", "FT.CURSOR", "COMITY.PIN"], 11),
+}
+"""The first formats of some commands. In an older entry or Byzantine block they get another error, which a
+session may store, so all replicas must agree on it.
+"""
 
 
 def _entry(row: dict[str, Any]) -> Command:
@@ -52,7 +62,9 @@ def _entry(row: dict[str, Any]) -> Command:
     if "script" not in row["flags"].split():
         arguments["flags"] += " connection"
     arguments["subcommands"] = tuple(_entry(each) for each in row.get("subcommands", ()))
-    return command(apply=_LOG_HANDLERS.get(row["usage"].partition(" ")[0], node_only), **arguments)
+    name = row["usage"].partition(" ")[0]
+    arguments.setdefault("min_format", _OLD_FORMATS.get(name, FIRST))
+    return command(apply=_LOG_HANDLERS.get(name, node_only), **arguments)
 
 
 COMMANDS = tuple(map(_entry, json.loads((files(__package__) / "node_commands.json").read_bytes())))

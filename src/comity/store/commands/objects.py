@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_IDLE_TIME_ERROR
 from comity.store.command import METADATA_ACCESS, READ_ACCESS, command
 from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
 from comity.store.types.registry import type_of
@@ -20,6 +21,10 @@ NODE_MEMORY_SUBCOMMANDS = frozenset({b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURG
 FREQUENCY_NOT_TRACKED = (
     b"ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that "
     b"when switching between policies at runtime LRU and LFU data will take some time to adjust."
+)
+IDLE_TIME_NOT_TRACKED = (
+    b"ERR idle time is not tracked: it needs maxmemory with an LRU or LFU maxmemory-policy, and a node with "
+    b"a replica of the key"
 )
 
 
@@ -42,6 +47,8 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return bulk(type_of(cell[VALUE]).encoding_name(cell[VALUE], ctx.encoding_limits))
     if sub == b"FREQ":
         raise CommandError(FREQUENCY_NOT_TRACKED)
+    if sub == b"IDLETIME" and ctx.format >= WITH_IDLE_TIME_ERROR:
+        raise CommandError(IDLE_TIME_NOT_TRACKED)
     return number(1 if sub == b"REFCOUNT" else 0)
 
 

@@ -6,7 +6,7 @@ the position of its command in it. This is used from cluster format 8 on.
 
 From format 14 on, the transactions of a client share one session if its ID asks for that. It is not that of
 the client's single commands, which may use the same sequence numbers. Any other transaction has a row of its
-own. So has each in an external backend, whose rows are not limited, and which earlier releases may share.
+own. So has each in an external backend, whose rows are not limited.
 
 A retry is looked up in both places in every format, because nodes learn of an upgrade at different times.
 """

@@ -8,18 +8,26 @@ is the one that a single group would keep, so a retry is recognized after a spli
 from __future__ import annotations
 
 import re
+from itertools import takewhile
 from typing import NamedTuple
 
 import msgspec
 
 from comity.formats.resp import OK, array
-from comity.formats.versions import FIRST, WITH_JOINED_REPLIES
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import MALFORMED
-from comity.store.commands.once_parts import WHOLE, OncePart, earlier_replies, record_replies
+from comity.store.commands.once_parts import (
+    WHOLE,
+    OncePart,
+    earlier_replies,
+    record_replies,
+    transaction_name,
+)
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_JOINED_REPLIES
 from comity.store.sessions.receipts import ANY_SCOPE, Receipt
 from comity.store.state.context import CommandContext
 
@@ -41,7 +49,7 @@ _decode_id = msgspec.msgpack.Decoder(RequestId).decode
 
 
 def encode_receipt(request: RequestId, protocol: int, reply: bytes) -> list[bytes]:
-    """Return the COMITY.RECEIPT command, which must be the last of its group's part."""
+    """Return the COMITY.RECEIPT command, which must follow the commands of its transaction."""
     return [RECEIPT, _encode(request), b"%d" % protocol, reply]
 
 
@@ -53,10 +61,20 @@ def decode_request_id(encoded: bytes) -> RequestId:
         raise CommandError(MALFORMED) from None
 
 
-def is_undecided(ctx: CommandContext, receipt: list[bytes]) -> bool:
-    """Return whether another attempt of a receipt's request is prepared in this group."""
-    last_effects = [vote.effects[-1] for vote in ctx.txns.votes.values() if vote.effects]
-    return any(each[0] == RECEIPT and _identity(each) == _identity(receipt) for each in last_effects)
+def is_any_undecided(ctx: CommandContext, receipts: list[list[bytes]]) -> bool:
+    """Return whether another attempt of any receipt's request is prepared in this group."""
+    prepared = [
+        each
+        for vote in ctx.txns.votes.values()
+        for each in takewhile(lambda args: args[0] == RECEIPT, reversed(vote.effects))
+    ]
+    return bool(prepared) and not set(map(_identity, receipts)).isdisjoint(map(_identity, prepared))
+
+
+def request_name(receipt: list[bytes]) -> bytes:
+    """Return the client and the sequence number of a receipt's request, in the form that EXEC has."""
+    client, _, sequence, _ = decode_request_id(receipt[1])
+    return transaction_name(client, b"%d" % sequence) if sequence else client
 
 
 def _identity(receipt: list[bytes]) -> RequestId:

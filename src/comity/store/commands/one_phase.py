@@ -5,9 +5,9 @@ Such a group keeps no locks or votes. Unlike the steps of two-phase commit, the 
 
 from __future__ import annotations
 
-from comity.formats.versions import WITH_BACKEND_TRANSACTIONS
 from comity.store.command import command
 from comity.store.commands.two_phase import DECIDE, decide, prepare
+from comity.store.old_formats import WITH_BACKEND_TRANSACTIONS
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import TxnTable
 

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from comity.formats.resp import array
-from comity.formats.versions import WITH_SHARDS
 from comity.store.command import METADATA_ACCESS, ONE_KEY, RANGE_SCAN_TIP, command
 from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_SHARDS
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import is_probe_key
 

@@ -13,7 +13,10 @@ import msgspec
 from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_SESSIONS
+from comity.store.commands.once_receipts import RECEIPT
+from comity.store.commands.two_phase import KEEP
 from comity.store.compat.replies import bulk
+from comity.store.errors import CommandError
 from comity.store.sessions.client_sessions import SessionTable, encodable_record
 from comity.store.state.context import CommandContext
 
@@ -22,6 +25,8 @@ FIRST_POSITION = _SESSIONS = b"s"
 """The position of the first page, which is also the stage byte for sessions."""
 _TOMBSTONES = b"t"
 """The stage byte for tombstones, the records of evicted sessions."""
+UNDECIDED = b"ERR an exactly-once transaction is undecided"
+"""Only the controller gets this error, and asks again."""
 
 PAGE_SESSIONS = 1000
 PAGE_REPLY_BYTES = 1 << 20
@@ -33,7 +38,12 @@ _decode = msgspec.msgpack.Decoder(tuple[bytes, list[bytes]]).decode
 
 
 def export_sessions(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.SESSIONS position: return the next position, and the command that imports this page."""
+    """COMITY.SESSIONS position: return the next position, and the command that imports this page.
+
+    Fail while a prepared transaction has a reply to store, because its client may already have that reply.
+    """
+    if any(args[:1] in ([KEEP], [RECEIPT]) for vote in ctx.txns.votes.values() for args in vote.effects):
+        raise CommandError(UNDECIDED)
     stage, start = args[1][:1], args[1][1:]
     records: list[tuple[bytes, object]] = []
     tombstones: list[bytes] = []

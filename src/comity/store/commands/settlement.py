@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_TICKETS
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
+from comity.store.old_formats import WITH_TICKETS
 from comity.store.sessions.tickets import find_attempt, release_ticket, store_attempt
 from comity.store.state.context import CommandContext
 

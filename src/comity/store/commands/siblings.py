@@ -6,7 +6,7 @@ The handlers serve groups with one value for each key; `node.groups.keyed.siblin
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.formats.versions import FIRST, WITH_SIBLING_CONTEXTS
+from comity.formats.versions import FIRST
 from comity.store.command import ONE_KEY, command
 from comity.store.commands.migration import MALFORMED
 from comity.store.engines.layout import VALUE
@@ -47,7 +47,7 @@ COMMANDS = (
     ),
     command(
         "COMITY.SETALL key register...", -3, "write internal", set_siblings, "comity", "7.0.0",
-        "Replace a key with concurrent values", key=ONE_KEY, min_format=WITH_SIBLING_CONTEXTS, event="",
+        "Replace a key with concurrent values", key=ONE_KEY, min_format=FIRST, event="",
     ),
 )
 # fmt: on

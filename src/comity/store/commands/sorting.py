@@ -8,12 +8,12 @@ from itertools import islice, pairwise
 import msgspec
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import (
     array_reply,

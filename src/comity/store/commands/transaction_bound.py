@@ -15,6 +15,7 @@ from comity.store.engines.layout import VALUE
 from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import MAX_DIGITS, is_long_number
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.paged_string import as_string
 
@@ -24,6 +25,8 @@ _COST_OF_ARGUMENTS = frozenset(
     b"UNLINK ZADD ZCARD ZINCRBY ZREM ZSCORE".split()
 )
 """Common commands whose cost depends only on their arguments, however large their keys are."""
+_TAKING_DOUBLES = (b"Z", b"GEO")
+"""How the names of the commands on sorted sets begin."""
 
 MIN_BYTES_PER_VISIT = 8
 """No other command counts more than one visit for this many bytes of its keys."""
@@ -77,11 +80,15 @@ def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: i
     added_bytes, added_count = size, sum(map(len, commands))
     for args in commands:
         name = args[0].upper()
+        if size > MAX_DIGITS and name.startswith(_TAKING_DOUBLES) and any(map(is_long_number, args)):
+            return True
         if name in _COST_OF_ARGUMENTS or (name == b"SET" and len(args) == 3):
             continue
         if name in ctx.unpredictable_commands or not (keys := ctx.keys_in(args, ctx.format)):
             return True
         sizes, counts = zip(*[_measure(ctx, key) for key in keys], strict=True)
+        if name == b"APPEND" and sizes[0] + added_bytes > ctx.limits.string_bytes:
+            return True
         repeats = len(args) - 1  # Each argument may select the same key or element.
         room -= (max(sizes) + added_bytes) * repeats
         if room < 0 or (max(counts) + added_count) * repeats >= ctx.max_elements:

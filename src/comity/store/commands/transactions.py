@@ -13,7 +13,7 @@ from itertools import starmap
 import msgspec
 
 from comity.formats.resp import OK, array, bulk
-from comity.formats.versions import FIRST, WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import FIRST
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.once_parts import WHOLE, OncePart, earlier_replies, record_replies
 from comity.store.commands.once_receipts import RequestId, decode_request_id
@@ -21,6 +21,7 @@ from comity.store.commands.transaction_bound import limit_rejection
 from comity.store.compat.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
 from comity.store.sessions.receipts import Receipt, digest_of, scope_of
 from comity.store.state.context import CommandContext
 
@@ -49,7 +50,7 @@ def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
     """
     try:
         watches, commands = _decode_watches(args[1]), _decode_commands(args[2])
-    except (msgspec.MsgspecError, IndexError):
+    except msgspec.MsgspecError, IndexError:
         return [], []
     return [watch[0] for watch in watches], [each for each in commands if not isinstance(each, bytes)]
 

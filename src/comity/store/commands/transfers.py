@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, WITH_CHANGE_FEED
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
 from comity.store.compat.arguments import integer
 from comity.store.engines.layout import VALUE
+from comity.store.old_formats import WITH_CHANGE_FEED
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 

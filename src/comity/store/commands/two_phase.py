@@ -8,18 +8,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from operator import itemgetter, methodcaller
+from typing import NamedTuple
 
 import msgspec
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import (
-    FIRST,
-    WITH_ENTRY_FORMATS,
-    WITH_GROUP_LOCKS,
-    WITH_RUN_FORMATS,
-    WITH_TRANSACTION_SESSIONS,
-    WITH_WHOLE_REQUESTS,
-)
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands import once_receipts
 from comity.store.commands.migration import MOVED
@@ -31,6 +25,13 @@ from comity.store.commands.once_parts import (
 )
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
+from comity.store.old_formats import (
+    WITH_ENTRY_FORMATS,
+    WITH_GROUP_LOCKS,
+    WITH_RUN_FORMATS,
+    WITH_TRANSACTION_SESSIONS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.scripts.effects import Read, are_current, execute_as_of, format_checks
 from comity.store.state.context import CommandContext
 from comity.store.state.expired_locks import blocks_read
@@ -44,6 +45,10 @@ ONCE = b"COMITY.ONCE"
 """A pseudo-command that precedes a participant's commands and carries the client's request ID, by which a
 retried transaction is deduplicated. From cluster format 8 on, a `OncePart` follows the ID.
 """
+SHARED = b"COMITY.SHARED"
+"""A pseudo-command that precedes those of several transactions, from format 17 on. Any of them may then begin
+with `ONCE` or end with a receipt.
+"""
 KEEP = b"COMITY.KEEP"
 """The command that stores the replies of a committed exactly-once transaction."""
 RUN_FORMAT = b"COMITY.FORMAT"
@@ -53,6 +58,10 @@ leader that has not yet learned of the upgrade may log the decision in an older 
 WITHDRAWN_VERSION = -1
 """The catalogue version in the prepare request of a transaction that must no longer run. It is too old for
 any group, so a group votes `MOVED`, unless it has voted already. Unlike a vote query, that keeps the replies.
+"""
+CONSENT = -1
+"""A participant that is no group, from format 17 on. Only the coordinator gets its yes vote, so any group may
+abort the transaction; see `comity.node.txn.commit.revocable`.
 """
 MALFORMED = b"ERR malformed transaction"
 
@@ -70,6 +79,8 @@ work limit.
 """
 REPLAY = b"-REPLAY "
 """The prefix of a no vote that carries the reply to an earlier attempt; see `once_receipts`."""
+HAS_RETRY = CLIENT_ERROR + b"TRYAGAIN a transaction of the batch is a retry\r\n"
+"""A no vote on a `SHARED` batch. As after any error, its transactions are then prepared separately."""
 WORK_LIMIT_PREFIX = b"-TRYAGAIN"
 """The prefix of the reply to a command that was rejected because its log entry exceeded a work limit."""
 COMMITTED = b"+COMMITTED\r\n"
@@ -128,7 +139,7 @@ def pending_work(ctx: CommandContext, args: list[bytes]) -> tuple[list[bytes], l
             vote = ctx.txns.votes.get(_decode_name(args[1])[0])
             return [], [] if vote is None else vote.effects
         watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
-    except (msgspec.MsgspecError, IndexError):
+    except msgspec.MsgspecError, IndexError:
         return [], []
     return [watch[0] for watch in watches], [each for each in commands if isinstance(each, list)]
 
@@ -189,6 +200,39 @@ def decode_versions_reply(reply: bytes) -> list[tuple[int, int]]:
     return _decode_versions(reply.partition(b"\r\n")[2][:-2])
 
 
+class _RequestIds(NamedTuple):
+    """What identifies the exactly-once transactions in a prepare request."""
+
+    onces: list[tuple[list[bytes], slice]]
+    """The arguments of each `ONCE`, with the positions of its commands."""
+    receipts: list[list[bytes]]
+    is_shared: bool
+
+
+def _split_request_ids(given: list[list[bytes] | bytes]) -> tuple[_RequestIds, list[list[bytes] | bytes]]:
+    """Separate a prepare request's pseudo-commands from its commands."""
+    ids = _RequestIds([], [], given[:1] == [[SHARED]])
+    if not ids.is_shared:
+        if given and isinstance(given[0], list) and given[0][0] == ONCE:
+            ids.onces.append((given[0][1:], slice(None)))
+            given = given[1:]
+        if given and isinstance(given[-1], list) and given[-1][:1] == [once_receipts.RECEIPT]:
+            ids.receipts.append(given[-1])
+            given = given[:-1]
+        return ids, given
+    commands: list[list[bytes] | bytes] = []
+    for args in given[1:]:
+        if isinstance(args, bytes) or args[0] not in (ONCE, once_receipts.RECEIPT):
+            commands.append(args)
+        elif args[0] == ONCE:
+            ids.onces.append(
+                (args[1:], slice(len(commands), len(commands) + len(decode_part(args[2]).places)))
+            )
+        else:
+            ids.receipts.append(args)
+    return ids, commands
+
+
 def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.PREPARE name version watches commands: run the commands speculatively, lock their keys and vote.
 
@@ -203,12 +247,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     txns = ctx.txns
     if watches and ctx.format >= WITH_RUN_FORMATS:
         watches = [watch for watch in watches if watch[2] not in format_checks(ctx.format)]
-    once: list[bytes] = []
-    if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
-        once, commands = commands[0][1:], commands[1:]
-    receipt: list[bytes] = []
-    if commands and isinstance(commands[-1], list) and commands[-1][:1] == [once_receipts.RECEIPT]:
-        receipt, commands = commands[-1], commands[:-1]
+    ids, commands = _split_request_ids(commands)
+    once = ids.onces[0][0] if ids.onces and not ids.is_shared else []
     vote = txns.votes.get(name)
     if vote is not None:
         return _repeat_vote(ctx, vote, once, commands)
@@ -226,7 +266,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             txns.prepare(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
             return known
-    elif receipt and (known := _vote_against_retry(ctx, receipt)):
+    elif known := _vote_against_retries(ctx, ids):
         no_vote = known
     elif watches and not _are_unchanged(ctx, watches):
         no_vote = CHANGED
@@ -245,15 +285,14 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             or (whole and (txns.blocks(None, writes=True) if flushes else blocks_read(ctx, None, ctx.format)))
         ):
             no_vote = LOCKED
-            txns.blocked_coordinators.add(name[0])
     if no_vote:
         txns.record_outcome(name, False, participants, ctx.now_ms)
         return no_vote
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
-    if once:
-        effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
-    if receipt:
-        effects = [*effects, receipt]
+    if ids.onces or ids.receipts:
+        protocol = b"%d" % ctx.protocol
+        kept = [[KEEP, each[0], protocol, _encode(tried.replies[own]), *each[1:]] for each, own in ids.onces]
+        effects = [*effects, *kept, *ids.receipts]
     if ctx.format >= WITH_RUN_FORMATS:
         effects = [[RUN_FORMAT, b"%d" % ctx.format], *effects]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
@@ -282,10 +321,24 @@ def _work_limit_error(replies: list[bytes]) -> bytes:
     return next(filter(_is_work_limit_error, replies), b"")
 
 
-def _vote_against_retry(ctx: CommandContext, receipt: list[bytes]) -> bytes:
-    """Return a no vote if a receipt's request has been or is being executed, and otherwise empty bytes."""
-    if once_receipts.is_undecided(ctx, receipt):
+def _vote_against_retries(ctx: CommandContext, ids: _RequestIds) -> bytes:
+    """Return a no vote if a receipt's request has been or is being executed, or any request of a shared
+    batch. Otherwise return empty bytes.
+    """
+    if ids.receipts and once_receipts.is_any_undecided(ctx, ids.receipts):
         return LOCKED
+    if not ids.is_shared:
+        return _vote_against_retry(ctx, ids.receipts[0]) if ids.receipts else b""
+    names = {once[0] for once, _ in ids.onces}.union(map(once_receipts.request_name, ids.receipts))
+    has_retry = (
+        len(names) < len(ids.onces) + len(ids.receipts)
+        or any(_stored_replies(ctx, once) for once, _ in ids.onces)
+        or any(_vote_against_retry(ctx, receipt) for receipt in ids.receipts)
+    )
+    return HAS_RETRY if has_retry else b""
+
+
+def _vote_against_retry(ctx: CommandContext, receipt: list[bytes]) -> bytes:
     try:
         reply = once_receipts.earlier_reply(ctx, receipt)
     except CommandError as error:
@@ -372,16 +425,22 @@ def decide(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.DECIDE name committed floor: apply or discard the prepared writes, and release the locks.
 
     Unless `floor` is 0, also garbage-collect the outcomes of the coordinator's transactions up to that
-    number.
+    number. With `CONSENT`, a commit gets `REFUSED` if an abort came first, and `FORGOTTEN` if one may have.
     """
     name, participants = _decode_txn_and_participants(args)
     committed, floor = args[2] == b"1", integer(args[3])
     vote = ctx.txns.record_outcome(name, committed, participants, ctx.now_ms)
     if vote is not None and committed:
         run_format, effects = _format_and_effects(vote)
+        keys_before = ctx.keys
         execute_as_of(ctx, effects, vote.tried_ms, run_format)
+        if ctx.keys != keys_before:
+            ctx.txns.last_count_change = ctx.index
+    outcome = ctx.txns.outcomes.get(name)
     if floor:
         ctx.txns.forget((name[0], name[1], floor), exactly=False)
+    if committed and CONSENT in participants:
+        return FORGOTTEN if outcome is None else OK if outcome.committed else REFUSED
     return OK
 
 

@@ -10,7 +10,7 @@ from typing import Any, cast
 from xxhash import xxh3_64_intdigest
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, WITH_SHORT_CURSORS
+from comity.formats.versions import FIRST
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_command, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY, IMPORT_PART, as_element_commands
 from comity.store.compat import replies
@@ -23,6 +23,7 @@ from comity.store.engines.layout import VALUE, Cell
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
 from comity.store.limits import ENCODING_LIMITS, MAX_ELEMENTS, ReplicatedLimits
+from comity.store.old_formats import WITH_SHORT_CURSORS
 from comity.store.state.context import WRONG_TYPE, CommandContext, check_length
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.sorted_sets.order import BY_LEX, BY_RANK, BY_SCORE, SCORE_BYTES, find_ranks
@@ -145,7 +146,8 @@ def rejection(name: bytes, args: Sequence[bytes] = ()) -> tuple[str, str] | None
         reason, instead = data_type.gossip_rejection
         found = reason, f"use {instead}"
     if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
-        if entry.min_format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
+        has_one_key = len(entry.key_access) == 1 and entry.last_key == entry.first_key
+        if has_one_key or name in (b"MGET", b"EXISTS", b"TOUCH"):
             return None
         found = _MULTI_KEY_READ_REASON, "read each key separately"
     return found or ("it needs a total order of writes", "")

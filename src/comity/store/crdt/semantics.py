@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import SUPPORTED, WITH_PAGED_CRDTS
+from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
 from comity.store.crdt.cell_change import Change
 from comity.store.crdt.changes import Changes
@@ -131,7 +131,7 @@ class CrdtSemantics:
         if isinstance(payload, tuple):
             self._expect(sum(map(len, payload[1])))
             changes.is_copy = type(payload) is CopyPayload
-            held_bytes = None if self._may_page() else len(state or b"")
+            held_bytes = None if self._rows is not None else len(state or b"")
             reply = self._run(changes, payload, held_bytes, writable=True)
         elif isinstance(payload, Marker):
             # The least entry of this node: joining it changes no value, and it is collected like a removal.
@@ -229,7 +229,7 @@ class CrdtSemantics:
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")
-        if len(state) > MAX_CACHED_STATE_BYTES and len(found) > 1 and self._may_page():
+        if len(state) > MAX_CACHED_STATE_BYTES and len(found) > 1 and self._rows is not None:
             self._large_delta = state, found
 
     def origins(self, state: bytes) -> set[int]:
@@ -281,9 +281,6 @@ class CrdtSemantics:
 
     # -- paged states; `PagedLatticeSemantics` documents the methods that the protocol calls
 
-    def _may_page(self) -> bool:
-        return self._rows is not None and self._cluster_format() >= WITH_PAGED_CRDTS
-
     def _paged(self, header: Header) -> PagedCells:
         assert self._rows is not None, "a paged state has left its replica"
         return PagedCells(self._rows, header)
@@ -301,7 +298,7 @@ class CrdtSemantics:
         return all(found.get(name) == entries for name, entries in self._decode(delta).items())
 
     def page(self, state: bytes) -> bytes | None:
-        if len(state) > MAX_INLINE_BYTES and cells.has_elements(state) and self._may_page():
+        if len(state) > MAX_INLINE_BYTES and cells.has_elements(state) and self._rows is not None:
             return self._paged(Header()).merge(self._decode(state))
         return None
 

@@ -15,6 +15,11 @@ search   ... | [index number u64]                 -> a version, or an index, see
 backlog  ... | kind u8 | [last index u64 | ...]   -> msgpack, see persistence/backlog.py
 Generation 0 holds the meta record and the backlog, generations 1 and up the data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
+
+Cells are in hash order, so that a SCAN cursor is a position that needs no state and means the same on every
+node. A table of cursors would be lost in a failover. Hash ranges are then cheap to scan, which suits shards
+and Merkle trees, but key ranges are not. FLUSHALL increments the generation, so it is one small write at any
+data size.
 """
 
 from __future__ import annotations

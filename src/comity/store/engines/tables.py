@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -16,6 +17,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, WriteOpt
 
 from comity.store.engines import layout
 from comity.store.engines.compaction import (
+    COMPACTION_POLL_SECONDS,
     HEADROOM_TABLES,
     TABLES_PER_COMPACTION,
     CompactionPolicy,
@@ -141,6 +143,19 @@ class RocksTables:
         """Wait while level 0 has too many files, unless the compactions are busy with deleted data."""
         if not (self.is_reclaiming and self._compaction.has_large_disk):
             self._compaction.throttle(database, self.is_bulk_loading)
+
+    def pressure(self) -> float:
+        """See `Tables.pressure`."""
+        if (database := self._database) is None:
+            return 0
+        return self._compaction.pressure(database, self.is_bulk_loading or self.is_reclaiming)
+
+    def wait_for_compaction(self) -> bool:
+        """See `Tables.wait_for_compaction`."""
+        database, is_lenient = self._writable_database(), self.is_bulk_loading or self.is_reclaiming
+        if must_wait := self._compaction.is_overfull(database, is_lenient):
+            time.sleep(COMPACTION_POLL_SECONDS)
+        return must_wait
 
     def poll_busy(self) -> bool:
         """See `Tables.poll_busy`."""

@@ -73,9 +73,7 @@ class ViewCursor:
         finally:
             del iterator
 
-    def scan(
-        self, start: bytes, end: bytes, may_give_up: bool = False
-    ) -> Generator[tuple[bytes, bytes], None, None]:
+    def scan(self, start: bytes, end: bytes, may_give_up: bool = False) -> Generator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order. With `may_give_up`, raise
         `TooManyDeletedError` instead of crossing many deleted records.
         """

@@ -87,6 +87,7 @@ class Event(NamedTuple):
 
 StoredEvent = tuple[bytes, bytes | None, bytes, int, bytes | None]
 """An `Event` without its ordinal."""
+FLUSH_EVENT: StoredEvent = (FLUSH, None, NO_TYPE, 0, None)
 
 
 class Entry(msgspec.Struct, array_like=True):

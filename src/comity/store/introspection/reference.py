@@ -27,6 +27,7 @@ _GROUPS = {
 
 _EXTENSIONS = (
     "COMITY.LASTID",
+    "COMITY.LEASE",
     "CLIENT ONCE",
     "CONFIG SETON",
     "CONFIG RESET",
@@ -64,7 +65,7 @@ These add to the [general differences](redis-differences.md) and the
 
 - `KEYS`, `SCAN` and `RANDOMKEY` order keys by hash. A cursor is such a position, so it never expires and
   works on any node. After deletions, a page can be empty. `RANDOMKEY` starts at a random position.
-- The cursors of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` are below 2^46, so they are exact as JavaScript and Lua
+- The cursors of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN` fit 14 digits, so they are exact as JavaScript and Lua
   numbers.
 - `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and
   `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
@@ -72,17 +73,15 @@ These add to the [general differences](redis-differences.md) and the
   `ZSCAN`. `gossip` keyspaces have no order of insertion.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
   the same pattern for every `SCAN` of an iteration.
-- `SCAN` can miss keys while their keyspace changes its replication mode. `DBSIZE` can count keys twice just
-  after they migrate to a new keyspace.
+- If a keyspace changes its replication mode, a `SCAN` may start again, and so return keys twice.
 - In `paxos` and `quorum` keyspaces, listings merge the keys of enough replicas to include every
   acknowledged write, and return `-CLUSTERDOWN` if too few replicas respond. They can show a write that is
   still in progress. At the level `eventual`, they use the replicas that respond within 100 ms.
 - In `gossip` keyspaces, they show the keys that `GET` would find on that replica.
-- In `paxos`, `quorum` and `gossip` keyspaces, `DBSIZE` is an estimate above 10,000 keys in a shard.
+- In `paxos`, `quorum` and `gossip` keyspaces, `DBSIZE` walks all keys.
 - `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
   an estimate above 500 keys, and `keys_exact` is then false. It is null while the writes that wait for an
-  absent replica far outnumber the keys. `INFO keyspace` then uses the last count, and adds `uncounted`, the
-  number of such replicas.
+  absent replica far outnumber the keys.
 
 ### Other differences
 

@@ -18,7 +18,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED
 from comity.store.commands.absolute_times import KEY_TIME_AHEAD, has_passed_time
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
@@ -141,7 +141,7 @@ def first_deadline(value: bytes) -> int:
         return expires
     try:
         field_ms = _decode_number(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])
-    except (IndexError, RecursionError, msgspec.MsgspecError):
+    except IndexError, RecursionError, msgspec.MsgspecError:
         return expires
     return min(expires, field_ms) if expires and field_ms else expires or field_ms or 0
 
@@ -184,6 +184,10 @@ class RegisterContext(CommandContext):
         self.index = 1
         self._draws = 0
 
+    @property
+    def has_log(self) -> bool:
+        return False
+
     def load(self, key: bytes) -> Cell:
         """Fail the command, because any other key would wrongly look absent."""
         raise CommandError(_OTHER_KEY)
@@ -223,8 +227,7 @@ class Registers:
         context = self._context
         changed_ms, before = decode_register(value, context.rows)
         context.now_ms = max(now_ms, changed_ms)
-        # No command is replayed here, so only the changes of format 9 and later wait for the upgrade.
-        context.format = max(self._cluster_format(), WITH_ENTRY_FORMATS)
+        context.format = self._cluster_format()
         context.reset_work_counters()
         context.set_protocol(protocol)
         context.dirty = {key: before}

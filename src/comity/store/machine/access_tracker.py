@@ -19,7 +19,7 @@ from comity.store.cache_pool import CachePool
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
-from comity.store.commands.objects import FREQUENCY_NOT_TRACKED
+from comity.store.commands.objects import FREQUENCY_NOT_TRACKED, IDLE_TIME_NOT_TRACKED
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import PREPARE, decode_prepare
 from comity.store.compat import replies
@@ -35,8 +35,11 @@ MAX_REPORTED_KEYS = 20_000
 MAX_TIME_MARKS = 512
 """The number of moments whose time is remembered. Beyond it, the older ones are thinned out."""
 
-_UNTRACKED_REPLIES = {b"IDLETIME": replies.ZERO, b"FREQ": replies.error(FREQUENCY_NOT_TRACKED)}
-"""What the handler of OBJECT replies for an existing key."""
+_UNTRACKED_REPLIES = {
+    b"IDLETIME": (replies.error(IDLE_TIME_NOT_TRACKED), replies.ZERO),
+    b"FREQ": (replies.error(FREQUENCY_NOT_TRACKED),),
+}
+"""What the handler of OBJECT replies for an existing key, depending on the format."""
 
 INSPECTING = frozenset(b"EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME OBJECT MEMORY WATCH".split())
 """The commands that do not count as a use of a key, as in Redis."""
@@ -184,7 +187,7 @@ class AccessTracker:
 
     def usage_reply(self, args: list[bytes], answer: bytes, cell: Callable[[bytes], Cell | None]) -> bytes:
         """Return the reply to a command that `asks_for_usage`, given its handler's `answer`."""
-        if answer == _UNTRACKED_REPLIES[subcommand := args[1].upper()]:
+        if answer in _UNTRACKED_REPLIES[subcommand := args[1].upper()]:
             if subcommand == b"IDLETIME" and (found := cell(args[2])) is not None:
                 return integer(self.idle_seconds(args[2], found[1] & INDEX_MASK))
             if self.is_lfu and subcommand == b"FREQ":

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable
 
 import msgspec
 
-from comity.formats.versions import WITH_CHARTER_FORMATS, WITH_ENGINES, WITH_TRANSACTIONS, WITH_WHOLE_REQUESTS
 from comity.store.command_table import INTERNAL
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
@@ -23,6 +22,12 @@ from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
 from comity.store.machine.passed_times import without_passed_times
 from comity.store.machine.state_machine import StateMachine
 from comity.store.machine.storage import UNBOUNDED
+from comity.store.old_formats import (
+    WITH_CHARTER_FORMATS,
+    WITH_ENGINES,
+    WITH_TRANSACTIONS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.payloads.batches import Answer, Batch
 from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.snapshots import CheckpointSender, SnapshotChunkData

@@ -1,8 +1,27 @@
-"""Indexes the keys that earlier log entries have deferred. See docs/decisions/046-deferred-indexing.md.
+"""Indexes the keys that earlier log entries have deferred.
 
 Each entry that finds deferred keys begins with one step of this work. The step depends only on the state
 before the entry, so it can be computed in advance, on another thread, and changes nothing until it is
 adopted. Where a step ends is part of the cluster format.
+
+A short command can cause minutes of indexing, but an entry is applied in one step and flushed as a whole. So
+an entry indexes only for some tens of milliseconds, and defers the other keys, as the scan for a new index
+defers large documents. An idle leader proposes an empty entry for each step. One document in one index is
+never divided, so the limits of a document bound a step's memory.
+
+Searches of the shard wait until no key is deferred. They run between the step and the commands of its entry,
+so writes cannot starve them. If one step was not enough, the leader proposes no writes until the list is
+empty. These waits do not time out while the shard has a leader and indexing advances. An eviction waits until
+the victims of the previous one have left the indexes, whose size counts toward `maxmemory`. The default
+keyspace shares its log with the catalogue, so the leases on ACLs and on the catalogue do not wait for entries
+that change only keys.
+
+Rejected alternatives:
+
+- Limiting the indexing of a transaction. An estimate must assume the worst text, and refuses cheap requests.
+- Pausing within an entry. Flushes, scrubs and backups would wait, and all its rows would stay in memory.
+- Analysing before the entry is applied. The document is known only after the commands have run.
+- PyStemmer. It would shorten the work without bounding it, and its stems would become part of the format.
 """
 
 from __future__ import annotations

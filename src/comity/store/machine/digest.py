@@ -36,6 +36,8 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
         state.update(block)
     state.update(encode((context.catalogue_version, context.catalogue, context.frozen_version)))
     state.update(context.txns.encode())
+    if context.leases is not None:
+        state.update(context.leases.encode())
     for origin, row in origins.records():
         state.update(encode((origin, row)))
     for client, record in context.clients.records():

@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
-from comity.formats.versions import (
+from comity.store.bulk.blocks import LOAD
+from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
+from comity.store.commands.patches import PATCH
+from comity.store.engines.layout import HASH_BYTES, VALUE, Cell
+from comity.store.execution import FailureHandler
+from comity.store.machine.deferred_indexing import IndexingStep
+from comity.store.old_formats import (
     WITH_DEFERRED_INDEXING,
     WITH_FULL_TEXT,
     WITH_INDEXING_LIMITS,
@@ -17,14 +23,8 @@ from comity.formats.versions import (
     WITH_SEARCH,
     WITH_UNINDEXED_HIDDEN_KEYS,
 )
-from comity.store.bulk.blocks import LOAD
-from comity.store.commands.migration import IMPORT_PART
-from comity.store.commands.patches import PATCH
-from comity.store.engines.layout import HASH_BYTES, VALUE, Cell
-from comity.store.execution import FailureHandler
-from comity.store.machine.deferred_indexing import IndexingStep
 from comity.store.search.replica import CONFIGURE, TooMuchWork, Upkeep
-from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
+from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay, ReportedCommands
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
 from comity.store.state.name_filter import NameFilter
@@ -63,6 +63,7 @@ class Indexer(Relay):
         "_incomplete",
         "_next_set",
         "_spent_visits",
+        "_touched",
         "_upkeeps",
         "is_indexing",
     )
@@ -72,6 +73,8 @@ class Indexer(Relay):
         self._context, self._failed = context, failed
         self._before_by_key: dict[bytes, bytes | Value | None] = {}
         """The changed keys that are not indexed yet, each with its value before the first change."""
+        self._touched: set[int] = set()
+        """The indexes whose documents the current command has changed."""
         self._next_set: tuple[int, list[Definition]] | None = None
         """The version and the definitions that the current entry has brought."""
         self._has_copies = False
@@ -113,12 +116,25 @@ class Indexer(Relay):
             if now[VALUE].__class__ is Value:
                 self._context.search_indexes.written.update(numbers)
             self._before_by_key.setdefault(key, before[VALUE])
+            self._touched.update(numbers)
+            if now[VALUE].__class__ is bytes:  # A batch of plain strings has no `end_command`.
+                self._note_changes()
         if self.local.enabled:
             self.local.touch(key, before, now)
+
+    def _note_changes(self) -> None:
+        context = self._context
+        for number in self._touched:
+            context.search_indexes.changed_at[number] = context.index
+        self._touched.clear()
 
     def end_command(self, args: list[bytes]) -> None:
         if self.local.enabled:
             self.local.end_command(args)
+        if self._touched:
+            if args is EXPIRED or args[:1] == [DELETE_MIGRATED]:  # Searches have stopped seeing these.
+                self._touched.clear()
+            self._note_changes()
         if args and args[0] in (IMPORT_PART, PATCH, LOAD):
             self._has_copies = True
         # A rewind reports expired keys before the entry's budget and collection IDs begin.
@@ -128,6 +144,14 @@ class Indexer(Relay):
             is_inside = context.inside_effects or context.inside_transaction
             if not (is_inside and context.format >= WITH_INDEXING_LIMITS):
                 self._update_changed_keys()
+
+    def hold(self) -> None:
+        if self.local.enabled:
+            self.local.hold()
+
+    def release(self, commands: ReportedCommands) -> None:
+        if self.local.enabled:
+            self.local.release(commands)
 
     def put_all(
         self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
@@ -146,9 +170,11 @@ class Indexer(Relay):
             indexes[number] = ShardIndex.empty(index.definition, self._context.rows, is_complete=True)
         self._before_by_key = {}
         indexes.discard_deferred()
+        indexes.note_change_of_all(self._context.index)
         self._adopt_indexes()
 
     def on_rewind(self) -> None:
+        self._context.search_indexes.note_change_of_all(self._context.index)
         self.local.on_rewind()
 
     def _update_changed_keys(self) -> None:
@@ -203,6 +229,8 @@ class Indexer(Relay):
     def end_entry(self, command_count: int) -> None:
         """Make the indexes current after an entry with this many commands, and index some existing keys."""
         context = self._context
+        if self._touched:
+            self._note_changes()
         if self._before_by_key:
             self._update_changed_keys()
         dirty_bytes = context.rows.dirty_bytes
@@ -243,6 +271,7 @@ class Indexer(Relay):
             if number not in indexes:
                 indexes[number] = ShardIndex.empty(definition, context.rows, is_complete=not context.keys)
         indexes.version = version
+        indexes.note_change_of_all(context.index)
         if not indexes:
             indexes.discard_deferred()
         context.rows.format = max(context.rows.format, WITH_SEARCH)

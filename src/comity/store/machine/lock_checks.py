@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 
-from comity.formats.versions import SUPPORTED, WITH_PACED_CLEANUP
+from comity.formats.versions import SUPPORTED
 from comity.store.command_table import (
     COMMANDS_READING_UNDECLARED_KEYS,
     INTERNAL,
@@ -19,6 +19,7 @@ from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import DECIDE, PREPARE, VERSIONS
+from comity.store.old_formats import WITH_PACED_CLEANUP
 from comity.store.payloads.batches import Batch
 from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.listings import LIST_KEYS

@@ -2,17 +2,22 @@
 
 No command estimates its cost. A read starts on the applied state like any other, and is abandoned once its
 reports of progress show that it is long. The same handler then starts again on a view of that state.
+
+A log entry cannot yield. So before a pipeline or a MULTI is logged, its reads of large keys are tried on the
+applied state. A long one leaves its pipeline's batch, or moves a MULTI that only reads to a snapshot. A short
+one runs twice, and keeps its shared round trip.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import cast
 
 from comity.store.command_table import INTERNAL, INTERNAL_READS_OF_ANY_KEY, TABLE, keys_of
 from comity.store.engines.layout import VALUE
 from comity.store.execution import FailureHandler, ReadAbandoned, read_all
 from comity.store.limits import HELD_BYTES_PER_ELEMENT
-from comity.store.search.replica import indexes_read_by
+from comity.store.search.replica import indexes_read_by, snapshot_read_by
 from comity.store.state.context import CommandContext
 from comity.store.state.view import KeysView
 from comity.store.state.write_back_cache import weight_of
@@ -44,7 +49,15 @@ class LongRead:
         self._is_wide = is_wide or len(keys) > MAX_LOADED_KEYS
         self._versions = {} if self._is_wide else {key: source.version(key)[0] for key in keys}
         reads_any_key = self._is_wide or not _ANY_KEY_FLAGS.isdisjoint(command.flags)
-        self._view = view = KeysView(source, None if reads_any_key else keys, indexes=indexes_read_by(args))
+        self._snapshots = source.search_indexes.snapshots
+        self._snapshot = self._snapshots.take(snapshot_read_by(args)) if self._snapshots else None
+        if self._snapshot is None:
+            view = KeysView(source, None if reads_any_key else keys, indexes=indexes_read_by(args))
+        else:
+            view = cast("KeysView", self._snapshot.view)
+            view.reset_work_counters()
+            view.held_bytes = 0
+        self._view = view
         view.set_protocol(protocol)
         view.random_counter = draw << 32
         self._counts_memory = args[0].upper() in INTERNAL_READS_OF_ANY_KEY
@@ -112,6 +125,9 @@ class LongRead:
 
     def close(self, failed: FailureHandler) -> None:
         """Release the view after `run` has returned, and let `failed` turn an exception into the reply."""
-        self._view.close()
+        if self._snapshot is None:
+            self._view.close()
+        else:
+            self._snapshots.put_back(self._view.search_indexes.snapshot_name, self._snapshot)
         if self.error is not None:
             self.reply = failed(self._args, self.error)

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from comity.formats.versions import WITH_PASSED_TIMES
 from comity.store.commands.absolute_times import LOG_TIME_AHEAD, MAX_SKEW_MS, has_passed_time
 from comity.store.commands.transactions import aborted_reply
 from comity.store.commands.two_phase import PREPARE, withdrawn
 from comity.store.execution import RejectedCommand
+from comity.store.old_formats import WITH_PASSED_TIMES
 from comity.store.payloads.batches import Batch
 from comity.store.scripts.effects import EFFECTS
 from comity.store.state.context import CommandContext

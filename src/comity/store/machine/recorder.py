@@ -13,14 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
-from comity.formats.versions import WITH_FEED_DIGESTS
 from comity.store.command_table import INTERNAL, TABLE, find
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, PLACEHOLDER_EVENT
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, VALUE
 from comity.store.feed.records import (
-    FLUSH,
+    FLUSH_EVENT,
     MAX_ENTRY_VALUE_BYTES,
     MAX_VALUE_BYTES,
     NO_TYPE,
@@ -28,7 +27,16 @@ from comity.store.feed.records import (
     FeedState,
     StoredEvent,
 )
-from comity.store.state.change_feed import EXPIRED, ChangeFeed, KeyChange, Put, Relay, Touched
+from comity.store.old_formats import WITH_FEED_DIGESTS
+from comity.store.state.change_feed import (
+    EXPIRED,
+    ChangeFeed,
+    KeyChange,
+    Put,
+    Relay,
+    ReportedCommands,
+    Touched,
+)
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import SUFFIX
 from comity.store.types.registry import TYPES
@@ -62,7 +70,10 @@ class Recorder(Relay):
         """The key of the transaction's latest part of a value, and the number of events after it."""
         self.next_settings: FeedSettings | None = None
         """The settings that the current entry has brought. The next entry needs a new recorder."""
-        self._is_paused = context.feed.settings.state is FeedState.PAUSED
+        self._is_paused = self._is_feed_paused()
+
+    def _is_feed_paused(self) -> bool:
+        return self._context.feed.settings.state is FeedState.PAUSED
 
     def configure(self, settings: FeedSettings) -> None:
         """Adopt settings at the end of the current entry, unless they are outdated."""
@@ -70,6 +81,8 @@ class Recorder(Relay):
             self.next_settings = settings
 
     def end_command(self, args: list[bytes]) -> None:
+        if self.is_held:
+            return
         if touched := self.current_command_changes:
             self.current_command_changes = {}
             if self.local.enabled:
@@ -80,6 +93,21 @@ class Recorder(Relay):
                 self._record(args, touched)
         else:
             self._last_part = None  # This may be the end of the transaction.
+
+    def release(self, commands: ReportedCommands) -> None:
+        touched, self.current_command_changes = self.current_command_changes, {}
+        self.is_held, self._last_part = False, None
+        if self.local.enabled:
+            self.local.changes_by_command.append((commands, touched))
+        if self._is_paused:
+            return
+        for key, (before, _) in touched.items():
+            if 0 < before[EXPIRES_MS] <= self._context.now_ms:
+                self._events.append((b"expired", key, NO_TYPE, 0, None))
+        for event in commands.report.events:
+            size = len(event[4] or b"")
+            self._events.append(event if size <= self._value_room else (*event[:4], None))
+            self._value_room -= size if size <= self._value_room else 0
 
     def _record_part(self, args: list[bytes], touched: Touched) -> None:
         """Record a part of a value in place of the previous part, because together they are one change."""
@@ -122,8 +150,8 @@ class Recorder(Relay):
 
     def on_flush(self) -> None:
         self.local.on_flush()
-        if not self._is_paused:
-            self._events.append((FLUSH, None, NO_TYPE, 0, None))
+        if not (self._is_paused or self.is_held):
+            self._events.append(FLUSH_EVENT)
 
     def on_rewind(self) -> None:
         touched, self.current_command_changes = self.current_command_changes, {}

@@ -86,6 +86,7 @@ class StoredDigest:
         state = xxh3_128(
             encode((*counters, meta.catalogue_version, meta.catalogue, meta.sealed, meta.ledger))
         )
+        state.update(meta.leases)
         for family in CONTENT_BY_FAMILY:
             state.update(encode(family))
             for part in self._content(family):
@@ -167,7 +168,7 @@ class StoredDigest:
         """Yield the batch deduplication records."""
         for origin, data in records:
             record = _decode_origin(data)
-            yield origin, record.incarnation, record.last, record.used, record.refusals or 0
+            yield origin, record.incarnation, record.last, record.used, record.rejected_batches
 
     def read_verbatim(self, records: Records) -> Iterator[Any]:
         """Return records that have only one encoding."""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from itertools import compress
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.store.execution import FailureHandler, execute_batch
+from comity.store.old_formats import WITH_WHOLE_REQUESTS
 from comity.store.payloads.batches import Batch, TicketRecord
 from comity.store.sessions.tickets import (
     FENCED,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.formats.versions import FIRST, SUPPORTED
 from comity.store.errors import REBUILD_ADVICE, StateError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS
 
 
 class Meta(msgspec.Struct, array_like=True, kw_only=True):
@@ -49,6 +50,8 @@ class Meta(msgspec.Struct, array_like=True, kw_only=True):
     """
     ledger: bytes = b""
     """The encoded `TxnTable`: the prepared cross-shard transactions and their outcomes."""
+    leases: bytes = b""
+    """The encoded `LeaseTable`. It is left out while it is empty."""
 
 
 EMPTY = Meta(
@@ -75,7 +78,7 @@ def encode_meta(meta: Meta) -> bytes:
     """Encode a meta record, omitting the fields that its format version does not have."""
     fields = msgspec.structs.astuple(meta)
     unknown = sum(meta.version < number for number in (WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS))
-    return _encode(fields[: len(fields) - unknown])
+    return _encode(fields[: len(fields) - unknown - (not meta.leases)])
 
 
 def decode_meta(data: bytes, group: int) -> Meta:

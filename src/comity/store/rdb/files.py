@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from comity.formats.errors import FormatError
+from comity.store.rdb import compact_hashes
 from comity.store.rdb.file_reader import FileReader, OverBudgetError
 from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.module_data import SEARCH_MODULES, has_own_data, read_search_aliases
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.runs import FREQ, IDLE, MAX_RUN_VALUE_BYTES, SmallValue, read_expiry, read_run
 from comity.store.rdb.runs import MILLISECONDS as MILLISECONDS  # noqa: PLC0414 - with the other opcodes
-from comity.store.rdb.search_modules import read_search_aliases
 from comity.store.rdb.skipping import (
     MODULE,
     check_type,
@@ -53,6 +54,8 @@ SEARCH_INDEXES = b"search indexes"
 SEARCH_ALIAS = b"search alias "
 LOST_ALIAS = "its index is not read from files; repeat its FT.ALIASADD"
 LOST_INDEXES = "they are not read from files; import from the running server, or repeat each FT.CREATE"
+LOST_MODULE_DATA = "comity cannot store what the module keeps outside keys"
+LOST_MEMBER_TTLS = "keys were imported without the TTLs that KeyDB gives their members"
 PARTIAL_SLOTS = "the file was saved during a slot migration to its node, and has only part of those slots"
 
 ReportLoss = Callable[[int | None, bytes, str], None]
@@ -103,6 +106,8 @@ class RdbFile:
         """The database in which the replication stream continues after the file."""
         self.redis_version = 0
         """The major version of Redis that the fields read so far name. It is 0 or 7 for Valkey."""
+        self._templates = compact_hashes.Templates()
+        self._compact_types = compact_hashes.TYPES if self.version in compact_hashes.VERSIONS else range(0)
 
     def verify(self) -> None:
         """Read to the end, checking the structure and the checksum. The reader must compute the checksum."""
@@ -117,7 +122,9 @@ class RdbFile:
                     skip_string(self.reader)
                     continue
                 last_key = key
-                if skip_value(self.reader, rdb_type, self.flavor):
+                if rdb_type in self._compact_types:
+                    self._templates.read_hash(self.reader, rdb_type)
+                elif skip_value(self.reader, rdb_type, self.flavor):
                     self._report_loss(database, key, LOST_PRODUCERS)
             computed = self.reader.checksum().to_bytes(8, "little")
             stored = self._read_checksum()
@@ -133,7 +140,7 @@ class RdbFile:
         """Yield the keys and libraries in order. With `in_runs`, most small keys come in runs.
 
         For a value larger than `small_bytes`, the reader is left at its start. The caller reads either all of
-        the value or nothing.
+        the value or nothing. A compact hash of any size comes as the payload of an ordinary one.
         """
         reader, in_runs = self.reader, in_runs and small_bytes >= MAX_RUN_VALUE_BYTES
         for database, key, expires_ms, rdb_type in self._heads():
@@ -143,6 +150,10 @@ class RdbFile:
                 continue
             if rdb_type == FUNCTIONS:
                 yield Entry(database, b"", reader.string(), 0, rdb_type)
+                continue
+            if rdb_type in self._compact_types:
+                dump = self._templates.read_hash(reader, rdb_type) + VERSION + NO_CHECKSUM
+                yield Entry(database, key, dump, expires_ms, compact_hashes.HASH)
                 continue
             module = module_name(Reader(reader.peek(9)).number()) if rdb_type == MODULE else ""
             dump, start = self._small_payload(rdb_type, small_bytes), reader.position
@@ -195,6 +206,8 @@ class RdbFile:
                 database = reader.number()
             elif kind == FUNCTIONS:
                 yield database, b"", 0, kind
+            elif kind == compact_hashes.TEMPLATE and self._compact_types:
+                self._templates.read_template(reader)
             elif kind == KEY_METADATA and self.flavor is Flavor.REDIS:
                 for _ in range(metadata_count := reader.number()):
                     reader.skip(4)
@@ -203,7 +216,7 @@ class RdbFile:
                 self._skip_record(kind)
 
     def _skip_record(self, opcode: int) -> None:
-        """Skip a record that holds no data of users."""
+        """Skip a record that is not imported, and report it if it holds data of users."""
         reader = self.reader
         if opcode == AUX:
             name, value = reader.string(), reader.string()
@@ -212,13 +225,18 @@ class RdbFile:
                 self.stream_database = int(value)
             elif name == b"redis-ver" and (major := value[:3].partition(b".")[0]).isdigit():
                 self.redis_version = int(major)
+            elif name == b"keydb-subexpire-key":
+                self._report_loss(None, b"member TTLs", LOST_MEMBER_TTLS)
         elif opcode in _NUMBERS_BY_OPCODE:
             for _ in range(_NUMBERS_BY_OPCODE[opcode]):
                 reader.number()
         elif opcode == FREQ:
             reader.skip(1)
         elif opcode == MODULE_AUX:
-            if (aliases := read_search_aliases(reader)) is not None:
+            if (module := module_name(reader.number())) not in SEARCH_MODULES:
+                if has_own_data(reader):
+                    self._report_loss(None, b"data of module type " + module.encode(), LOST_MODULE_DATA)
+            elif (aliases := read_search_aliases(reader, module)) is not None:
                 self._report_loss(None, SEARCH_INDEXES, LOST_INDEXES)
                 for alias in aliases:
                     self._report_loss(None, SEARCH_ALIAS + alias, LOST_ALIAS)

@@ -13,6 +13,10 @@ LZF_STRING = b"\xc3"
 """The first byte of a compressed string."""
 
 
+class StringTooLongError(FormatError):
+    """A compressed string would expand beyond the reader's limit."""
+
+
 class Reader:
     """A sequential reader of RDB data. Its methods raise `FormatError` for malformed input."""
 
@@ -120,7 +124,7 @@ class Reader:
 def lzf_decompress(data: bytes, size: int, max_bytes: int = MAX_STRING_BYTES) -> bytes:
     """Decompress LZF data that must expand to exactly `size` bytes."""
     if size > max_bytes:
-        raise FormatError("a string is too long")
+        raise StringTooLongError("a string is too long")
     found = _lzf_expand(data, len(data), size)
     if len(found) != size:
         raise FormatError(f"expected {size} bytes, found {len(found)}")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from itertools import takewhile
 from typing import NamedTuple
 
 from comity.formats.resp import OK, integer
-from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
 from comity.store.command import Command
 from comity.store.command_table import LISTING_COMMANDS
 from comity.store.commands.databases import names_database
@@ -19,10 +19,14 @@ from comity.store.compat import replies
 from comity.store.compat.arguments import syntax_error
 from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE
 from comity.store.errors import CommandError
+from comity.store.feed.records import FLUSH_EVENT
+from comity.store.old_formats import WITH_GROUP_LOCKS
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.listings import listing_of
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.stand_ins import StandIns
+from comity.store.state.change_feed import UNWATCHED, ChangeFeed, Report
+from comity.store.types.registry import note_arrival
 from comity.store.values.partial_tree import NOT_FETCHED
 
 ParseIndex = Callable[[bytes], int | bytes]
@@ -34,6 +38,8 @@ GroupOfKey = Callable[[int, bytes], int]
 """Returns the number of the group that owns a key, given its database and its name."""
 OrderedGroups = Callable[[int, bytes], Collection[int]]
 """Likewise, returns all groups of the key's keyspace if it is partitioned by range, and otherwise none."""
+NewReporter = Callable[[Overlay, Callable[[bytes], Report]], ChangeFeed]
+"""Returns a feed that adds the events of an overlay's changes to the report for each key."""
 
 SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
 NEEDS_OWN_RUN = b"-ERR the request uses all keys, and will run again\r\n"
@@ -44,10 +50,6 @@ it has shown which other rows it needs. Without a limit, it might loop forever.
 """
 _SPANNING_COMMANDS = frozenset({b"MOVE", b"COPY", *FLUSH_COMMANDS, *LISTING_COMMANDS})
 _NOT_FETCHED_REPLY = replies.error(NOT_FETCHED)
-LISTING_NEEDS_FINALIZE = (
-    b"-CROSSSLOT a script can list or count the keys of several shards only after `comity upgrade finalize`: "
-    b"nothing was done\r\n"
-)
 
 
 class KeyTransfer(NamedTuple):
@@ -97,6 +99,8 @@ class DatabaseOverlay(Overlay):
         "_selected",
         "command_database",
         "flushed_groups",
+        "new_reporter",
+        "reports",
         "stand_ins",
     )
 
@@ -120,6 +124,10 @@ class DatabaseOverlay(Overlay):
         self._group_of_key = group_of_key
         self.flushed_groups: set[int] = set()
         """The groups that the commit must empty before it applies the `outcomes`."""
+        self.new_reporter: NewReporter | None = None
+        """Set before the first command if the groups need `reports`."""
+        self.reports: defaultdict[int, Report] = defaultdict(Report)
+        """The events of the commands so far, by group."""
         self._recorders: dict[int, OutcomeRecorder] = {}
         self._selected = self.command_database = database
         """The database in which the next command of the transaction starts."""
@@ -154,7 +162,12 @@ class DatabaseOverlay(Overlay):
 
     def _overlay_of(self, database: int) -> Overlay:
         if database not in self._recorders:
-            self._recorders[database] = OutcomeRecorder(self._fetched[database])
+            recorder = self._recorders[database] = OutcomeRecorder(self._fetched[database])
+            if self.new_reporter is not None:
+                reports, group_of = self.reports, self._group_of_key
+                recorder.overlay.changes = self.new_reporter(
+                    recorder.overlay, lambda key: reports[group_of(database, key)]
+                )
         overlay = self._recorders[database].overlay
         overlay.set_protocol(self.protocol)
         return overlay
@@ -210,9 +223,6 @@ class DatabaseOverlay(Overlay):
         """Execute one of the `LISTING_COMMANDS` on the keys that the groups have listed. If they have not
         been asked yet, they will be, and the request runs again.
         """
-        if self.format < WITH_VALIDATED_LISTINGS:
-            self.abort_reason = self.abort_reason or LISTING_NEEDS_FINALIZE
-            return LISTING_NEEDS_FINALIZE
         fetched, overlay = self._fetched[self._selected], self._overlay_of(self._selected)
         try:
             listing = listing_of(args, self.now_ms)
@@ -272,7 +282,12 @@ class DatabaseOverlay(Overlay):
         for database, fetched in self._fetched.items():
             for key in fetched.versions:
                 if self._group_of_key(database, key) in groups:
-                    self._overlay_of(database).execute_in_transaction([b"DEL", key])
+                    overlay, recorder = self._overlay_of(database), self._recorders[database]
+                    recorder.pause_events()
+                    overlay.execute_in_transaction([b"DEL", key])
+                    recorder.resume_events()
+        for group in groups if self.new_reporter else ():
+            self.reports[group].events.append(FLUSH_EVENT)
         return OK
 
     def _transfer(self, args: list[bytes]) -> bytes:
@@ -284,7 +299,7 @@ class DatabaseOverlay(Overlay):
         if (cell := source.cell(transfer.source_key)) is None:
             return replies.ZERO
         target = self._overlay_of(transfer.target_database)
-        if target.cell(transfer.target_key) is not None and not transfer.replaces:
+        if (replaced := target.cell(transfer.target_key)) is not None and not transfer.replaces:
             return replies.ZERO
         rows = self._fetched[self._selected].partial_rows
         try:
@@ -294,11 +309,14 @@ class DatabaseOverlay(Overlay):
                 raise
         if rows.missing_rows:
             return replies.ONE  # The copy is incomplete. The request runs again with the missing rows.
+        self._recorders[transfer.target_database].pause_events()
         for copy_command in commands:
             if (reply := target.execute_in_transaction(copy_command))[:1] == b"-":
                 self.abort_reason = reply
                 return reply
+        note_arrival(target, transfer.target_key, cell[VALUE], replaced)
         if transfer.deletes_source:
+            self._recorders[self._selected].pause_events()
             source.execute_in_transaction([b"DEL", transfer.source_key])
             self._recorders[self._selected].record_transfer(transfer.source_key, MOVE_FROM)
         event = b"move_to" if transfer.deletes_source else b"copy_to"
@@ -313,6 +331,7 @@ class DatabaseOverlay(Overlay):
             fetched.partial_rows.dirty = {}
         for recorder in self._recorders.values():
             recorder.overlay.rows.dirty = {}
+            recorder.overlay.changes = UNWATCHED  # A reporter and its overlay form a cycle.
 
     def outcomes(self) -> dict[int, Outcome]:
         """Return the reads and writes of each database. They are valid only if no keys remain to be fetched

@@ -12,8 +12,13 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import (
-    SUPPORTED,
+from comity.formats.versions import SUPPORTED
+from comity.store.command import command
+from comity.store.commands.reports import REPORT, reported_commands
+from comity.store.compat.arguments import integer
+from comity.store.engines.layout import EXPIRES_MS, VALUE
+from comity.store.errors import CommandError
+from comity.store.old_formats import (
     WITH_COLLECTIONS,
     WITH_LONG_SCRIPTS,
     WITH_RUN_FORMATS,
@@ -21,10 +26,6 @@ from comity.formats.versions import (
     WITH_VALIDATED_LISTINGS,
     WITH_WHOLE_REQUESTS,
 )
-from comity.store.command import command
-from comity.store.compat.arguments import integer
-from comity.store.engines.layout import EXPIRES_MS, VALUE
-from comity.store.errors import CommandError
 from comity.store.scripts.listings import LISTING, is_listing_current
 from comity.store.state.context import CommandContext
 
@@ -72,7 +73,7 @@ def decode_effects(args: list[bytes]) -> tuple[list[bytes] | None, list[list[byt
     """
     try:
         reads, commands = _decode_reads(args[1]), _decode_commands(args[2])
-    except (msgspec.MsgspecError, IndexError):
+    except msgspec.MsgspecError, IndexError:
         return [], []
     return None if any(read[2] == LISTING for read in reads) else [read[0] for read in reads], commands
 
@@ -181,11 +182,17 @@ def execute_as_of(
     ctx.format, ctx.inside_effects = max(entry_format, min_format), True
     if ctx.format >= WITH_LONG_SCRIPTS:
         ctx.limits = limits.for_checked_writes()
+    changes, reported = ctx.changes, None
     try:
+        if changes.enabled and commands and commands[0][:1] == [REPORT]:
+            reported = reported_commands(ctx, commands[0])
+            changes.hold()
         for each in commands:
             ctx.reply_budget = 1
             ctx.execute(ctx, each)
     finally:
+        if reported is not None:
+            changes.release(reported)
         ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
         ctx.logged_max_elements = max_elements
     ctx.now_ms, ctx.reply_budget = now_ms, left

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import ALL_KEYS, TWO_KEYS, Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
 from comity.store.errors import CommandError
 from comity.store.execution import execute, execute_guarded
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.script_forms import (
     MAX_DRAFT_BYTES,
     MAX_PREDICTED_REPLY_BYTES,
@@ -142,7 +142,7 @@ def with_fast_path(
             overlay.settle(key)
         reply = execute_guarded(overlay, args, apply)
         if writes and reply[0] != 45 and reply not in form.unchanged_replies:  # 45 is b"-"
-            overlay.effects += form.rewrite(args, reply) if form.rewrite else [args]
+            overlay.effects += form.rewrite(args, reply, overlay.format) if form.rewrite else [args]
         return reply
 
     return fast_call

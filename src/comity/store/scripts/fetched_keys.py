@@ -6,23 +6,27 @@ the replica, so it is valid for one uninterrupted run only.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from heapq import merge
 from typing import NamedTuple
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED
+from comity.store.command import Command
 from comity.store.commands.excerpts import LONG_AGO_MS, Fetched, roots_of
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender, is_large
-from comity.store.commands.transfers import create_briefly, with_event
+from comity.store.commands.transfers import MOVE_FROM, create_briefly, with_event
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, HASH_BYTES, VALUE, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.limits import ReplicatedLimits
+from comity.store.old_formats import WITH_ENTRY_FORMATS
 from comity.store.scripts.effects import Read
 from comity.store.scripts.listings import ListedKeys, Listing
 from comity.store.scripts.overlay import Overlay
@@ -46,6 +50,8 @@ MAX_EXCERPTS = 64
 """After this many excerpts of one value, all its rows are requested, which fails if it is too large."""
 
 _CACHE_BYTES = 1 << 20
+_OUTDATED_VERSION = 1 << 62
+"""A version that no key has, so that a run which has read it fails validation."""
 
 
 class _PartialValue(NamedTuple):
@@ -56,6 +62,14 @@ class _PartialValue(NamedTuple):
     number: int
     weight: int
     rounds: int
+
+
+@dataclass(slots=True)
+class _Times:
+    """The times at which exactly that fetched data has expired which had expired in its own group."""
+
+    earliest_ms: int = 0
+    latest_ms: int = sys.maxsize
 
 
 class FetchedKeys(CommandContext):
@@ -72,6 +86,7 @@ class FetchedKeys(CommandContext):
         "missing_keys",
         "missing_listings",
         "partial_rows",
+        "times",
         "versions",
     )
 
@@ -102,6 +117,7 @@ class FetchedKeys(CommandContext):
         self.lender_of: Callable[[bytes], CommandContext | None] | None = None
         """Returns the state of the local replica from which a key may be borrowed, if there is one."""
         self.borrowed: list[bytes] = []
+        self.times = _Times()
 
     def _borrow(self, key: bytes) -> None:
         """Take a key from a local replica if possible. One whose expiry is in doubt is left to `add`."""
@@ -141,9 +157,10 @@ class FetchedKeys(CommandContext):
         them.
 
         The groups decide what has expired. So the time goes back if a key or field that they have returned
-        would have expired at it. An excerpt does not say which of its fields have expired, so none has.
+        would have expired at it, and forward if an expired field of an excerpt would not. If no time suits
+        all groups, the run cannot commit.
         """
-        now_ms, self.now_ms = self.now_ms, 0
+        now_ms, self.now_ms, times = self.now_ms, 0, self.times
         for key, fetched in zip(keys, _decode(answer), strict=True):
             self.versions[key] = (fetched.version, fetched.deleted)
             self.missing_keys.pop(key, None)
@@ -164,8 +181,11 @@ class FetchedKeys(CommandContext):
                 field_ms = value.metadata if isinstance(value, Value) and value.kind.has_field_ttls else 0
                 if field_ms == LONG_AGO_MS and fetched.excerpt is None:
                     field_ms = next_expiry_ms(value, LONG_AGO_MS)
-                now_ms = min([now_ms, *(time_ms - 1 for time_ms in (expires_ms, field_ms) if time_ms)])
-        self.now_ms = now_ms
+                if fetched.excerpt is not None and fetched.excerpt.field_times_ms:
+                    expired_ms, field_ms = fetched.excerpt.field_times_ms
+                    times.earliest_ms = max(times.earliest_ms, expired_ms)
+                times.latest_ms = min([times.latest_ms, *(ms - 1 for ms in (expires_ms, field_ms) if ms)])
+        self.now_ms = min(max(now_ms, times.earliest_ms), times.latest_ms)
 
     def keys_to_fetch(self) -> list[bytes]:
         """Return the keys that were accessed but not fetched, or whose fetched excerpt lacked a needed B-tree
@@ -198,6 +218,8 @@ class FetchedKeys(CommandContext):
         """Return the (version, last deletion) that the key had in its own group."""
         if key not in self.versions:
             self._borrow(key)
+        if self.times.earliest_ms > self.times.latest_ms:
+            return _OUTDATED_VERSION, 0
         return self.versions.get(key, (0, 0))
 
     def load(self, key: bytes) -> Cell:
@@ -237,12 +259,14 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         self.lender_of: Callable[[int, bytes], CommandContext | None] | None = None
         """`FetchedKeys.lender_of` for any database. None unless the run is optimistic."""
         self.max_borrowed_bytes = 0
+        self._times = _Times()
         self._draw = draw
         """The seed for the random choices of commands, see `FetchedKeys.index`."""
 
     def __missing__(self, database: int) -> FetchedKeys:
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
         fetched.encoding_limits, fetched.rows.on_progress = self.encoding_limits, self.on_progress
+        fetched.times = self._times
         if self.lender_of is not None:
             fetched.lender_of = partial(self.lender_of, database)
             fetched.return_borrowed(self.max_borrowed_bytes)
@@ -296,6 +320,17 @@ class _RecordingOverlay(Overlay):
             self.senders[key] = PatchSender(cell[VALUE], copied=True)
         return cell
 
+    def store(self, key: bytes, cell: Cell) -> Cell:
+        old = super().store(key, cell)
+        if self.changes.enabled:
+            self.changes.touch(key, old, cell)
+        return old
+
+    def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
+        reply = super()._execute_and_record(args, command)
+        self.changes.end_command(args)
+        return reply
+
 
 class OutcomeRecorder:
     """An overlay above the fetched keys of one database, and the means to turn its changes into commands."""
@@ -310,6 +345,21 @@ class OutcomeRecorder:
         deletes its value.
         """
         self._transfers[key] = event, self.overlay.dirty.get(key)
+        self.resume_events(with_event([[b"DEL" if event == MOVE_FROM else b"SET", key, b""]], event)[0])
+
+    def pause_events(self) -> None:
+        """Report no events for the commands that execute a part of another."""
+        if self.overlay.changes.enabled:
+            self.overlay.changes.hold()
+
+    def resume_events(self, args: list[bytes] | None = None) -> None:
+        """Report the writes since `pause_events` as those of `args`, or not at all."""
+        changes = self.overlay.changes
+        changes.is_held = False
+        if args is None:
+            changes.current_command_changes.clear()
+        else:
+            changes.end_command(args)
 
     def outcome(self) -> Outcome:
         """Return what the commands have read and written. It is valid only if no keys are missing."""

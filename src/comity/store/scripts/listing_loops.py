@@ -33,12 +33,12 @@ Walk = Iterable[tuple[bytes, Cell]]
 class Page:
     """The underlying keys that match one SCAN or KEYS, collected while that command walks them."""
 
-    def __init__(self, args: list[bytes], short_cursors: bool, now_ms: int) -> None:
+    def __init__(self, args: list[bytes], short_cursors: bool, now_ms: int, order: int | None = None) -> None:
         """Raise `CommandError` if the command is invalid."""
         self.is_short: bool | None = None
         """Whether the reply has a short cursor, or None if it has no cursor."""
         if args[0].upper() == b"SCAN":
-            options = scan_options(args, short_cursors)
+            options = scan_options(args, short_cursors, order)
             self.is_short = options.cursor.is_short
             self.listing = Listing(options.pattern, now_ms, options.type_name, options.cursor.position)
         else:

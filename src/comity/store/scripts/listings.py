@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 from xxhash import xxh3_64
 
-from comity.formats.versions import FIRST, WITH_KEY_SET_STAMPS, WITH_LOCKED_EXPIRY
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
@@ -27,6 +27,7 @@ from comity.store.compat.glob import matcher
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import EXPIRES_MS, HASH_BYTES, VALUE, Cell
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_KEY_SET_STAMPS, WITH_LOCKED_EXPIRY
 from comity.store.state.context import CommandContext, KeySet
 from comity.store.state.name_filter import NameFilter
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key
@@ -149,9 +150,9 @@ def _current_stamp(ctx: CommandContext, listing: Listing) -> int:
 
 def _up_to_date(ctx: CommandContext, listing: Listing) -> Listing:
     """Return a listing that also leaves out the keys that have expired since its time, as if they were
-    reclaimed. In an external backend, that would starve scripts under steady expiry.
+    reclaimed.
     """
-    if listing.now_ms < ctx.now_ms and ctx.format >= WITH_LOCKED_EXPIRY and ctx.reclaims_promptly:
+    if listing.now_ms < ctx.now_ms and ctx.format >= WITH_LOCKED_EXPIRY:
         return replace(listing, now_ms=ctx.now_ms)
     return listing
 
@@ -171,7 +172,7 @@ def is_listing_current(ctx: CommandContext, encoded: bytes, digest: int) -> bool
         if read.stamp and read.stamp == _current_stamp(ctx, listing):
             return True
         return digest_of(ctx, listing) == digest
-    except (msgspec.MsgspecError, OverflowError):
+    except msgspec.MsgspecError, OverflowError:
         return False
 
 

@@ -14,14 +14,23 @@ from typing import NamedTuple, cast
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import FIRST
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
+from comity.store.compat.cursors import scan_order
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, VALUE, VERSION, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError, LimitError, Uncached
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES
+from comity.store.old_formats import (
+    WITH_KEY_SET_STAMPS,
+    WITH_LARGE_REQUESTS,
+    WITH_LONG_SCRIPTS,
+    WITH_SCRIPT_CLOCKS,
+    WITH_VALIDATED_LISTINGS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.script_forms import Draft
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
@@ -153,6 +162,10 @@ class Overlay(CommandContext):
         """Receives what takes back the changes of the current request to the variables of libraries."""
         self._begin_run(below)
 
+    @property
+    def has_log(self) -> bool:
+        return self.underlying.has_log
+
     def renewed(self, below: CommandContext) -> Overlay:
         """End the use of this overlay, and return an empty one above `below`. Building one costs as much as a
         short script, so this one serves again unless a command handler has written to it.
@@ -230,6 +243,18 @@ class Overlay(CommandContext):
         if self.format >= WITH_LONG_SCRIPTS:
             self.hard_limits = HardLimits(self.generated_bytes, self.scanned_count, self.rows.dirty_bytes)
 
+    def record_listings(self, *, may_stamp: bool) -> None:
+        """Record the listings from now on, unless the group's fixed format cannot validate them."""
+        if not self.has_fixed_format or self.format >= WITH_VALIDATED_LISTINGS:
+            self.listings, self.stamps_listings = {}, may_stamp and self.format >= WITH_KEY_SET_STAMPS
+
+    def reads_to_validate(self, keys: set[object]) -> list[Read]:
+        """Return the reads of these keys and the recorded listings, as this overlay's format logs them."""
+        reads = [self.reads[key] for key in sorted(self.reads.keys() & keys)]
+        if self.format >= WITH_SCRIPT_CLOCKS:  # Older entries do not know `ANY_DELETION`.
+            reads = [*map(ignoring_deletions, reads)]
+        return [*reads, *(self.listings or ())]
+
     def on_budget_spent(self, error: bytes) -> None:
         """Let a request continue past the budgets of a log entry, but abort it at a hard limit.
 
@@ -244,7 +269,7 @@ class Overlay(CommandContext):
     def error_reply(self, error: CommandError) -> bytes:
         """Return the reply to a command that has raised `error`. A `LimitError` also aborts the request."""
         reply = super().error_reply(error)
-        if isinstance(error, LimitError):
+        if isinstance(error, LimitError) and self.format >= error.since:
             self.abort_reason = self.abort_reason or reply
         return reply
 
@@ -456,7 +481,7 @@ class Overlay(CommandContext):
         self.touched_keys.update(keys or self._listing_loop().new_keys(self.reads, self.dirty))
         if writes and reply[:1] != b"-":
             rewrite = command.script.rewrite
-            self.effects += rewrite(args, reply) if rewrite else [args]
+            self.effects += rewrite(args, reply, self.format) if rewrite else [args]
         return reply
 
     def _are_all_current(self) -> bool:
@@ -470,7 +495,7 @@ class Overlay(CommandContext):
         loop, page = self._listing_loop(), None
         if self.listings is not None and args[0].upper() in (b"SCAN", b"KEYS"):
             with suppress(CommandError):  # The command reports that.
-                page = Page(args, self.short_cursors, self.now_ms)
+                page = Page(args, self.short_cursors, self.now_ms, scan_order(self.format))
                 args = loop.with_larger_count(args, page)
         loop.page = page
         reply = execute_guarded(self, args)

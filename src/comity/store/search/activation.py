@@ -11,10 +11,10 @@ from operator import attrgetter
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_SEARCH
 from comity.store.state.context import CommandContext
 from comity.store.state.definition_decoder import decode_definitions
 from comity.store.state.index_definition import Definition

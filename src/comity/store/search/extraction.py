@@ -7,15 +7,24 @@ exception. As in Redis, a document with one unsuitable field is not indexed at a
 from __future__ import annotations
 
 import struct
+from collections.abc import Container
 from math import inf
 from typing import Any, NamedTuple
+
+import msgspec
 
 from comity.store.compat.case_folding import fold
 from comity.store.errors import CommandError
 from comity.store.search.geo.points import geohash_of
-from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
+from comity.store.search.limits import (
+    MAX_DOCUMENT_STEMMED_BYTES,
+    MAX_FIELD_VALUES,
+    MAX_INDEXED_BYTES,
+    MAX_READ_BYTES,
+    MAX_READ_VALUES,
+)
 from comity.store.search.sources import SOURCES, Source, TooMuchWork, source_of
-from comity.store.search.text.stems import DocumentStems, Stemmer, stem_of
+from comity.store.search.text.stems import DocumentStems, Stemmer, stem_of, unstemmed
 from comity.store.search.tokens import number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
@@ -44,7 +53,17 @@ class Extracted(NamedTuple):
 
 
 class _UnsuitableError(Exception):
-    """A field's value has the wrong type or size."""
+    """A field's value has the wrong type or form."""
+
+
+class OversizedError(Exception):
+    """A document exceeds a limit that Redis lacks."""
+
+
+class _Limits(NamedTuple):
+    total_bytes: int
+    field_values: int
+    stemmed_bytes: int
 
 
 def covers(definition: Definition, key: bytes, value: bytes | Value) -> bool:
@@ -56,43 +75,44 @@ def covers(definition: Definition, key: bytes, value: bytes | Value) -> bool:
     )
 
 
-def _elements(selected: list[Any]) -> list[Any]:
+def _elements(selected: list[Any], max_values: int) -> list[Any]:
     """Return the values at a path, or the elements of the only one if it is an array, without nulls."""
     if len(selected) == 1 and selected[0].__class__ is list:
         selected = selected[0]
-    if len(selected) > MAX_FIELD_VALUES:
-        raise _UnsuitableError
+    if len(selected) > max_values:
+        raise OversizedError
     return [each for each in selected if each is not None]
 
 
-def _numbers(selected: list[Any]) -> list[float]:
+def _numbers(selected: list[Any], max_values: int) -> list[float]:
     if selected[0].__class__ is bytes:
         if (number := number_of(selected[0])) is None:
             raise _UnsuitableError
         return [number]
-    found = _elements(selected)
+    found = _elements(selected, max_values)
     if not _NUMBER_TYPES.issuperset(map(type, found)):
         raise _UnsuitableError
     return [number + 0.0 for number in found]
 
 
-def _texts(field: Field, selected: list[Any], max_bytes: int) -> list[bytes]:
+def _texts(field: Field, selected: list[Any], max_bytes: int, max_values: int) -> list[bytes]:
     if selected[0].__class__ is bytes:
         texts = selected
     elif field.kind == "TAG":
-        found = _elements(selected)
+        found = _elements(selected, max_values)
         texts = _encoded(["true" if x is True else "false" if x is False else x for x in found], max_bytes)
     else:
-        texts = _encoded(_elements(selected), max_bytes)
+        texts = _encoded(_elements(selected, max_values), max_bytes)
     if sum(map(len, texts)) > max_bytes:
-        raise _UnsuitableError
+        raise OversizedError
     return texts
 
 
 def _encoded(found: list[Any], max_bytes: int) -> list[bytes]:
-    # A path can select one long string many times, so measure before copying.
-    if not {str}.issuperset(map(type, found)) or sum(map(len, found)) > max_bytes:
+    if not {str}.issuperset(map(type, found)):
         raise _UnsuitableError
+    if sum(map(len, found)) > max_bytes:  # A path can select one long string many times.
+        raise OversizedError
     return list(map(str.encode, found))
 
 
@@ -131,10 +151,14 @@ def _vector(field: Field, selected: list[Any]) -> FieldValue:
         raise _UnsuitableError from None
 
 
-def _extract(definition: Definition, source: Source, stemmer: Stemmer, allowed_bytes: float) -> Extracted:
-    select, remaining_bytes = source.select, MAX_INDEXED_BYTES
+def _extract(
+    definition: Definition, source: Source, stemmer: Stemmer, allowed_bytes: float, limits: _Limits
+) -> Extracted:
+    select, (remaining_bytes, max_values, stemmed_bytes) = source.select, limits
     stop_words = frozenset(definition.stop_words)
-    stems = DocumentStems(definition.language, stemmer) if definition.analysis == "redis" else None
+    stems = (
+        DocumentStems(definition.language, stemmer, stemmed_bytes) if definition.analysis == "redis" else None
+    )
     values: Values = []
     sort_values: list[SortValue] = []
     for field in definition.fields:
@@ -145,14 +169,14 @@ def _extract(definition: Definition, source: Source, stemmer: Stemmer, allowed_b
         elif field.kind == "VECTOR":
             found = _vector(field, selected)
         elif field.kind == "NUMERIC":
-            if numbers := _numbers(selected):
+            if numbers := _numbers(selected, max_values):
                 first = numbers[0]
             remaining_bytes -= 8 * len(numbers)
             if (allowed_bytes := allowed_bytes - 8 * len(numbers)) < 0:
                 raise TooMuchWork
             found = sorted(set(numbers)) if field.is_searchable else []
         else:
-            if texts := _texts(field, selected, remaining_bytes):
+            if texts := _texts(field, selected, remaining_bytes, max_values):
                 first = fold(texts[0]) if field.sorts_in_lower_case else texts[0]
             size = sum(map(len, texts)) + len(texts)
             remaining_bytes -= size
@@ -164,8 +188,8 @@ def _extract(definition: Definition, source: Source, stemmer: Stemmer, allowed_b
             elif field.kind == "GEO":
                 found = _geohashes(texts)
             elif field.kind == "TAG":
-                if field.separator and sum(text.count(field.separator) for text in texts) >= MAX_FIELD_VALUES:
-                    raise _UnsuitableError
+                if field.separator and sum(text.count(field.separator) for text in texts) >= max_values:
+                    raise OversizedError
                 found = tags_of(field, texts)
             else:
                 words = [
@@ -173,7 +197,7 @@ def _extract(definition: Definition, source: Source, stemmer: Stemmer, allowed_b
                 ]
                 found = list(map(stems.added_to, words)) if stems and definition.stems(field) else words
         if remaining_bytes < 0:
-            raise _UnsuitableError
+            raise OversizedError
         values.append(found)
         sort_values.append(first)
     if definition.score_field:
@@ -201,7 +225,45 @@ def extract_from(
     """Like `extract`, for a caller that needs the work which the source has counted. Raise `TooMuchWork`
     instead of analysing more than `allowed_bytes` of texts, tags and numbers.
     """
+    limits = _Limits(MAX_INDEXED_BYTES, MAX_FIELD_VALUES, MAX_DOCUMENT_STEMMED_BYTES)
     try:
-        return _extract(definition, source, stemmer, allowed_bytes)
-    except (_UnsuitableError, CommandError):
+        return _extract(definition, source, stemmer, allowed_bytes, limits)
+    except _UnsuitableError, OversizedError, CommandError:
         return None
+
+
+def extract_for_search(
+    definition: Definition,
+    value: Value,
+    now_ms: int,
+    stemmer: Stemmer,
+    analysed: Container[int] | None = None,
+) -> Extracted | None:
+    """Like `extract`, within the wider limits of a search. Beyond those, raise `OversizedError`.
+
+    Texts and tags are split only in the fields whose positions are `analysed`, or else in all.
+    """
+    if analysed is not None:
+        fields = tuple(
+            msgspec.structs.replace(each, is_searchable=False)
+            if each.kind in {"TEXT", "TAG"} and at not in analysed
+            else each
+            for at, each in enumerate(definition.fields)
+        )
+        definition = msgspec.structs.replace(definition, fields=fields)
+    source = source_of(definition, value, now_ms)
+    limits = _Limits(MAX_READ_BYTES, MAX_READ_VALUES, MAX_READ_BYTES)
+    try:
+        return _extract(definition, source, stemmer, inf, limits)
+    except _UnsuitableError, msgspec.DecodeError:  # A large document may be stored in parts.
+        return None
+    except CommandError as error:
+        raise OversizedError from error
+
+
+def may_be_document(definition: Definition, value: Value, now_ms: int = 0) -> bool:
+    """Return whether no field of a value is known to be unsuitable, whatever its size."""
+    try:
+        return extract_for_search(definition, value, now_ms, unstemmed, ()) is not None
+    except OversizedError:
+        return True

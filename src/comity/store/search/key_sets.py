@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, filterfalse, islice
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from comity.store.search.effort import LOOKUP, Effort
 from comity.store.search.terms import span_from
@@ -24,9 +24,6 @@ PART_SHIFT = 24
 """A part is chosen by the bits of a hash from this one on, because its dictionary uses the lower ones."""
 COMPARED_KEYS = 64
 """A complement compares ranges of this many keys directly, and halves longer ones."""
-
-
-Item = TypeVar("Item", bytes, tuple[bytes, bytes])
 
 
 class KeySet(Protocol):
@@ -193,7 +190,7 @@ def in_chunks(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
         yield chunk
 
 
-def lowest(items: Iterable[Item], count: int) -> list[Item]:
+def lowest[Item: (bytes, tuple[bytes, bytes])](items: Iterable[Item], count: int) -> list[Item]:
     """Return the `count` lowest items in order. Hold only about as many others at a time."""
     found: list[Item] = []
     remaining = iter(items)

@@ -10,7 +10,7 @@ MAX_DEFINITION_BYTES = 128 << 10
 
 MAX_INDEXED_BYTES = 4 << 20
 """The texts, tags and numbers that one index takes from one document. Like the next five limits, it decides
-which documents are indexed, and so is part of the cluster format.
+which documents are in the trees, and so is part of the cluster format. Searches read the others themselves.
 """
 MAX_FIELD_VALUES = 100_000
 """The JSON values, or the separated tags, in one field of a document."""
@@ -26,6 +26,11 @@ MAX_DOCUMENT_STEMMED_BYTES = 1 << 20
 """The distinct words that one index stems in one document. Like the next, it is in the cluster format."""
 MAX_STEMMED_WORD_BYTES = 128
 """A longer word is its own stem."""
+
+MAX_READ_BYTES, MAX_READ_VALUES = 32 << 20, 2_000_000
+"""These replace `MAX_INDEXED_BYTES`, `MAX_DOCUMENT_STEMMED_BYTES` and `MAX_FIELD_VALUES` when a search reads
+an oversized document. They also decide what FT.DROPINDEX DD deletes, and so are part of the cluster format.
+"""
 
 MAX_QUERY_BYTES = 1 << 20
 """The length of a query, including the parameters that it uses as words and tags."""

@@ -21,6 +21,27 @@ class State(IntEnum):
     """The shard has not activated the index yet, or has dropped it."""
     LOCKED = 3
     """Prepared cross-shard transactions write keys of the index, and may already have been acknowledged."""
+    LOST = 4
+    """The replica lacks the snapshot that the read names."""
+
+
+class Reading(msgspec.Struct, frozen=True, array_like=True):
+    """Marks one of several reads that must see one instant. Its answer has a `Stamp`. Since format 17."""
+
+    snapshot: bytes = b""
+    """The name of the snapshot to read. Without one, the shard reads its present state."""
+    at_ms: int = 0
+    """What expires by this time is hidden in the snapshot."""
+
+
+class Stamp(msgspec.Struct, frozen=True, array_like=True):
+    """Tells whether a shard's documents have changed between two reads, even at different replicas."""
+
+    last_change: int
+    """A log index; see `IndexSet.last_change`."""
+    next_expiry_ms: int
+    """When the next document or field expires, or 0 if none will."""
+    now_ms: int
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -46,6 +67,7 @@ class Page(msgspec.Struct, array_like=True):
     """Empty without WITHSCORES."""
     statistics: Statistics | None = None
     """Takes the place of the hits if the node has asked for it."""
+    stamp: Stamp | None = None
 
 
 class Counts(msgspec.Struct, array_like=True):

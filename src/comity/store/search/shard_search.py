@@ -6,19 +6,27 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.formats.versions import WITH_SEARCH
 from comity.store.command import command
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, ReadAbandoned
+from comity.store.old_formats import WITH_SEARCH
 from comity.store.search.effort import Effort
 from comity.store.search.hits import ShardSearch
 from comity.store.search.key_sets import keys_in, positions_of, tails
-from comity.store.search.pages import Counts, Page, State, encode_reply
+from comity.store.search.pages import Counts, Page, Reading, Stamp, State, encode_reply
 from comity.store.search.query import EVERYTHING
 from comity.store.search.ranking.census import Census
 from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.selection import Selector
-from comity.store.search.terms import RANKING_SPAN
+from comity.store.search.terms import (
+    EXPIRY,
+    FAILED_FIELD_EXPIRY,
+    FIELD_BYTES,
+    FIELD_EXPIRY,
+    NUMBER_PREFIX_BYTES,
+    RANKING_SPAN,
+    time_prefix,
+)
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
 from comity.store.state.expired_locks import has_expired
@@ -33,7 +41,7 @@ MAX_EXAMINED_FAILURES = 32
 
 
 class Scope(msgspec.Struct, array_like=True):
-    """The first argument of both reads."""
+    """The first argument of each read."""
 
     number: int
     """The index, by `Definition.number`."""
@@ -49,6 +57,7 @@ class Scope(msgspec.Struct, array_like=True):
     """Those of all shards, if there are several and the scores need them."""
     wants_statistics: bool = False
     """Whether the shard returns its share of them instead of hits."""
+    reading: Reading | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -65,11 +74,12 @@ def search_command(
     *,
     statistics: Statistics | None = None,
     wants_statistics: bool = False,
+    reading: Reading | None = None,
 ) -> list[bytes]:
     """Return the read that gives a shard's `Page` for the words of an FT.SEARCH; see `Scope`."""
     bounds = None if window is None else (window.start, window.stop)
     scope = Scope(
-        number, tuple(skipped_prefixes), version, ignores_locks, bounds, statistics, wants_statistics
+        number, tuple(skipped_prefixes), version, ignores_locks, bounds, statistics, wants_statistics, reading
     )
     return [SEARCH, _encode(scope), *args]
 
@@ -108,22 +118,53 @@ def locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId]
     ]
 
 
+def obstacle(ctx: CommandContext, scope: Scope) -> Page | None:
+    """Return a page without hits that says why the shard cannot be searched now, or None if it can."""
+    indexes = ctx.search_indexes
+    if scope.reading and (name := scope.reading.snapshot):
+        if name == indexes.snapshot_name:
+            ctx.now_ms = max(ctx.now_ms, scope.reading.at_ms)
+            return None
+        if indexes.snapshots.is_free(name):
+            raise ReadAbandoned  # `LongRead` starts again on the snapshot.
+        return Page(State.LOST)
+    index = indexes.get(scope.number)
+    if index is None or not index.is_complete or indexes.deferred:
+        return Page(State.UNKNOWN if index is None else State.INDEXING)
+    transactions = locking(ctx, scope, index)
+    return Page(State.LOCKED, transactions=transactions) if transactions else None
+
+
+def stamp_of(ctx: CommandContext, scope: Scope) -> Stamp | None:
+    """Return the stamp of the state that a read has seen, if it needs one."""
+    if scope.reading is None:
+        return None
+    tree, times = ctx.search_indexes[scope.number].terms, []
+    for listing in (FAILED_FIELD_EXPIRY, FIELD_EXPIRY, EXPIRY):
+        at = tree.rank(time_prefix(listing, ctx.now_ms + 1))
+        if at < len(tree) and (entry := tree.span_keys(at, at + 1)[0]).startswith(listing):
+            times.append(int.from_bytes(entry[FIELD_BYTES:NUMBER_PREFIX_BYTES]))
+    return Stamp(ctx.search_indexes.last_change(scope.number), min(times, default=0), ctx.now_ms)
+
+
 def search(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEARCH scope FT.SEARCH index query ...: return this shard's page."""
     scope = scope_of(ctx, args)
-    index = ctx.search_indexes.get(scope.number)
-    if index is None or not index.is_complete or ctx.search_indexes.deferred:
-        return encode_reply(Page(State.UNKNOWN if index is None else State.INDEXING))
-    if transactions := locking(ctx, scope, index):
-        return encode_reply(Page(State.LOCKED, transactions=transactions))
-    effort = Effort(ctx)
+    if (page := obstacle(ctx, scope)) is not None:
+        return encode_reply(page)
+    index, effort = ctx.search_indexes[scope.number], Effort(ctx)
     try:
         effort.spend(len(args[4]) + len(args))
         parsed = parse_search(index.definition, args[2:], ctx.rows.report_progress)
-        visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
+        visible = Visible(
+            Selector(ctx, index, effort), scope.skipped_prefixes, parsed.is_ranked or parsed.with_scores
+        )
         if scope.wants_statistics:
-            return encode_reply(Page(State.READY, statistics=Census(visible).statistics(parsed)))
-        return encode_reply(ShardSearch(visible, parsed, scope.statistics).page(scope.window))
+            page = Page(State.READY, statistics=Census(visible).statistics(parsed))
+        else:
+            page = ShardSearch(visible, parsed, scope.statistics).page(scope.window)
+        page.stamp = stamp_of(ctx, scope)
+        return encode_reply(page)
     finally:
         effort.charge()
 
@@ -137,6 +178,7 @@ def count(ctx: CommandContext, args: list[bytes]) -> bytes:
         return encode_reply(Counts(State.LOCKED, transactions=transactions))
     effort, failed = Effort(ctx), index.failed
     visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
+    visible.oversized = []  # They count as failures, and FT.INFO must work whatever their size.
     skipped = [positions_of(failed, prefix, effort) for prefix in visible.skipped_prefixes]
     examples = keys_in(tails(failed, 0, MAX_EXAMINED_FAILURES, 0, effort))
     fields = index.definition.fields

@@ -10,6 +10,7 @@ steps of background indexing end, so the constants here are part of the cluster 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -17,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from comity.store.engines.layout import VALUE, Cell
-from comity.store.search.extraction import Extracted, covers, extract_from
+from comity.store.search.extraction import Extracted, covers, extract_from, may_be_document
 from comity.store.search.limits import (
     MAX_DOCUMENT_KEY_BYTES,
     MAX_DOCUMENT_TERMS,
@@ -197,9 +198,18 @@ class Upkeep:
             if self._weights:
                 prefixes |= self._count_words(indexed, 1)
             work += self._replace_terms(key, old_record, prefixes)
+        if not indexed.values:
+            self._note_failure(key, value)
         for field, vector in vectors.items():
             self._set_vector(field, key, vector)
         return work
+
+    def _note_failure(self, key: bytes, value: Value) -> None:
+        """Let searches read a document that the trees lack, unless it is known to be unsuitable."""
+        with suppress(Exception):  # `_extract` has reported it, and searches will.
+            if not may_be_document(self.index.definition, value):
+                return
+        self.index.oversized.keys.add(key)
 
     def _read(self, key: bytes, value: Value, old_record: bytes | None, max_visits: float) -> _Reading:
         if (shared := self._analysis) is not None:

@@ -2,18 +2,21 @@
 
 Expired keys and fields stay in the trees until log entries reclaim them, and so do keys that have migrated
 away. The trees list all three kinds, so a count remains exact without reading the other documents.
+
+A document that is too large for the trees is found like a hash that has lost fields: by reading it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Container, Iterator, Sequence
+from functools import cached_property, partial
 from itertools import chain
 
 from comity.store.engines.layout import VALUE
+from comity.store.errors import LimitError
 from comity.store.search import terms, vectors
 from comity.store.search.effort import LOOKUP
-from comity.store.search.extraction import Extracted, extract
+from comity.store.search.extraction import Extracted, OversizedError, extract_for_search, may_be_document
 from comity.store.search.key_sets import (
     Amended,
     KeySet,
@@ -25,8 +28,9 @@ from comity.store.search.key_sets import (
     without,
 )
 from comity.store.search.matching import matches
+from comity.store.search.options import shown
 from comity.store.search.query import EVERYTHING, And, Condition, Missing, Near, Nearest, Not, Or, Proximity
-from comity.store.search.selection import Selector, simplified, size_of
+from comity.store.search.selection import Selector, leaves_of, simplified, size_of
 from comity.store.search.text.cost import EFFORT_PER_STEMMED_BYTE, TextCost
 from comity.store.search.text.stems import stem_of, unstemmed
 from comity.store.types.large_sort import large_sorted
@@ -36,17 +40,46 @@ from comity.store.values.value import Value
 DISTANCE_EFFORT = 8 * LOOKUP
 """The effort of measuring one vector by itself."""
 EXTRACTED_BYTES_PER_EFFORT = 16
+MAX_KEPT_STEMS = 1_000_000
+"""About as many words as one search may stem by default."""
+TOO_LARGE = (
+    b"ERR this search could miss the document `%b`, which is too large to search: shorten its indexed "
+    b"fields, split it, or delete it"
+)
 
 
 class Visible:
     """The documents that a shard owns, at the time of its context."""
 
-    def __init__(self, selector: Selector, skipped_prefixes: Sequence[bytes]) -> None:
-        self.selector = selector
+    def __init__(
+        self, selector: Selector, skipped_prefixes: Sequence[bytes], analyses_matches: bool = True
+    ) -> None:
+        """Scores need `analyses_matches`. Without it, oversized documents have only the searched terms."""
+        self.selector, self.analyses_matches = selector, analyses_matches
         self._ctx, self._index, self._effort = selector.ctx, selector.index, selector.effort
         self.skipped_prefixes = _outermost(skipped_prefixes)
         self.changed: dict[bytes, Extracted] = {}
-        """The present values of the matches that have expired fields."""
+        """The present values of the matches that have expired fields or are oversized."""
+
+    @cached_property
+    def oversized(self) -> list[bytes]:
+        """The keys that are not in the trees only because of their size."""
+        index, ctx = self._index, self._ctx
+        known = index.oversized
+        if known.complete_from is None or known.complete_from > ctx.index:
+            for keys, _ in index.failed.spans(0, len(index.failed)):
+                ctx.rows.report_progress(LOOKUP * len(keys))
+                known.keys.update([key for key in keys if self._may_be_document(key)])
+            known.complete_from = ctx.index
+        self._effort.spend(LOOKUP * len(known.keys))
+        found = [key for key in sorted(known.keys.copy()) if index.failed.get(key) is not None]
+        if not found:
+            known.stems.clear()
+        return found
+
+    def _may_be_document(self, key: bytes) -> bool:
+        value = self._ctx.load(key)[VALUE]
+        return isinstance(value, Value) and may_be_document(self._index.definition, value)
 
     def matching(
         self, condition: Condition, only_keys: frozenset[bytes] | None = None, window: KeySet | None = None
@@ -59,11 +92,13 @@ class Visible:
             named = intersection(Listed(large_sorted(list(only_keys))), selector.documents, effort)
             found = selector.narrow(named, condition)
         found = without(found, self._hidden_among(found), effort)
-        if not self._has_expired_fields():
+        if not (self.oversized or self._has_expired_fields()):
             return found
         stale = collected(self.due(terms.FIELD_EXPIRY), effort)
         stale = collected(selector.narrow(stale, _relaxed(condition)).chunks(), effort)
-        suspects = collected(chain(stale.chunks(), self.due(terms.FAILED_FIELD_EXPIRY)), effort)
+        suspects = collected(
+            chain(stale.chunks(), self.due(terms.FAILED_FIELD_EXPIRY), [self.oversized]), effort
+        )
         self._read_again(condition, Listed(key for key in suspects if only_keys is None or key in only_keys))
         return Amended(found, intersection(found, stale, effort), Listed(self.changed))
 
@@ -98,16 +133,23 @@ class Visible:
         return intersection(keys, collected(chunks, effort), effort)
 
     def _read_again(self, condition: Condition, keys: Listed) -> None:
-        """Add those hashes to `changed` that match without their expired fields."""
+        """Add those documents to `changed` that match as they are now."""
         size, text_cost = size_of(condition), TextCost(condition, self._effort)
+        oversized = set(self.oversized)
+        used = {
+            leaf.field for leaf in leaves_of(condition) if not isinstance(leaf, And | Or | Not | Proximity)
+        }
         for key in keys:
             self._effort.spend(size)
-            if (now := self.extracted(key)) is None:
+            if (now := self.extracted(key, analysed=used if key in oversized else None)) is None:
                 continue
             text_cost.spend(now.values)
-            if matches(condition, now.values, partial(self._is_near, now)):
-                self._effort.hold(len(now.values))
-                self.changed[key] = now
+            if not matches(condition, now.values, partial(self._is_near, now)):
+                continue
+            if key in oversized and self.analyses_matches:
+                now = self.extracted(key) or now
+            self._effort.hold(len(now.values))
+            self.changed[key] = now
 
     def _is_near(self, document: Extracted, near: Near) -> bool:
         return self.distance_of(near, document) is not None
@@ -139,23 +181,35 @@ class Visible:
         self._effort.spend_on_bytes(value.rows.content_bytes)
         return value
 
-    def extracted(self, key: bytes, *, has_stems: bool = True) -> Extracted | None:
-        """Return the present values of an indexed key, unless it is hidden or cannot be indexed."""
+    def extracted(
+        self, key: bytes, *, has_stems: bool = True, analysed: Container[int] | None = None
+    ) -> Extracted | None:
+        """Return the present values of a key, unless it is hidden or unsuitable; see `extract_for_search`.
+        Raise `LimitError` if it is too large for that.
+        """
         if (value := self.value(key)) is None:
             return None
         fields = len(self._index.definition.fields)
         self._effort.spend(LOOKUP * fields // 4 + value.rows.content_bytes // EXTRACTED_BYTES_PER_EFFORT)
-        stemming = 0
+        stemming, stems = 0, self._index.oversized.stems if key in self._index.oversized.keys else {}
 
         def stem(language: str, word: bytes) -> bytes:
             nonlocal stemming
-            stemming += len(word) * EFFORT_PER_STEMMED_BYTE
-            self._effort.expect(stemming)
-            return stem_of(language, word)
+            if (found := stems.get(word)) is None:
+                stemming += len(word) * EFFORT_PER_STEMMED_BYTE
+                self._effort.expect(stemming)
+                found = stem_of(language, word)
+                if len(stems) < MAX_KEPT_STEMS:
+                    stems[word] = word if found == word else found  # One object for both.
+            return found
 
-        found = extract(self._index.definition, value, self._ctx.now_ms, stem if has_stems else unstemmed)
-        self._effort.spend(stemming)  # Raises again what `extract` took for an unsuitable document.
-        return found
+        definition, now_ms = self._index.definition, self._ctx.now_ms
+        try:
+            return extract_for_search(definition, value, now_ms, stem if has_stems else unstemmed, analysed)
+        except OversizedError:
+            raise LimitError(TOO_LARGE % shown(key)) from None
+        finally:
+            self._effort.spend(stemming)
 
 
 def _outermost(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:

@@ -6,9 +6,12 @@ The feed is not replicated state. Each node collects it while applying entries, 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import msgspec
 
 from comity.store.engines.layout import EXPIRES_MS, VALUE, Cell
+from comity.store.feed.records import StoredEvent
 from comity.store.state.probe_keys import is_probe_key
 
 Touched = dict[bytes, tuple[Cell, Cell]]
@@ -22,6 +25,36 @@ EXPIRED = [b"COMITY.EXPIRED"]
 _EXISTING: Cell = (b"", 0, 0)
 SET_EVENT = "set"
 """The keyspace notification for a string that replaces a key's value."""
+
+Event = tuple[str, str, bytes]
+"""A keyspace notification: (event class as in `notify-keyspace-events`, event name, key)."""
+
+
+class ExpiredCell(tuple[Any, int, int]):
+    """The old record of a key that had expired when a command wrote it, but was not reclaimed yet."""
+
+    __slots__ = ()
+
+
+class Report(msgspec.Struct, array_like=True):
+    """The events of commands that ran on another node, for the keys of one group; see `commands.reports`."""
+
+    notifications: list[Event] = []
+    events: list[StoredEvent] = []
+    """The events for the group's replicated change feed."""
+
+
+class ReportedCommands(list[bytes]):
+    """Takes the place of all the commands whose events are in `report`."""
+
+    def __init__(self, args: list[bytes], report: Report) -> None:
+        super().__init__(args)
+        self.report = report
+
+
+def implied_change(key: bytes) -> Touched:
+    """Return a change to a key that exists before and afterwards."""
+    return {key: (_EXISTING, _EXISTING)}
 
 
 class KeyChange(NamedTuple):
@@ -55,6 +88,7 @@ class ChangeFeed:
         "expired_keys",
         "flushes",
         "group",
+        "is_held",
         "listeners",
         "locked_keys",
         "published_entry_count",
@@ -89,6 +123,8 @@ class ChangeFeed:
         """
         self.current_command_changes: Touched = {}
         """The keys written by the command that is executing."""
+        self.is_held = False
+        """Whether the writes of several commands are being collected as one; see `hold`."""
 
     def listen(self, listener: Callable[[], None], wanted: bool) -> None:
         """Add `listener` if `wanted` is true, and otherwise remove it."""
@@ -112,16 +148,26 @@ class ChangeFeed:
 
     def end_command(self, args: list[bytes]) -> None:
         """Attribute the writes since the previous command to the command `args`."""
-        if self.current_command_changes:
+        if self.current_command_changes and not self.is_held:
             self.changes_by_command.append((args, self.current_command_changes))
             self.current_command_changes = {}
+
+    def hold(self) -> None:
+        """Give the following commands no events of their own, until `release`."""
+        self.is_held = True
+
+    def release(self, commands: ReportedCommands) -> None:
+        """Attribute the writes since `hold` to `commands`."""
+        if self.enabled:
+            self.changes_by_command.append((commands, self.current_command_changes))
+        self.current_command_changes, self.is_held = {}, False
 
     def imply(self, args: list[bytes], key: bytes) -> None:
         """Record that the current command also does to an existing key what `args` would. Only this node's
         listeners hear of it, so replicated state is not affected.
         """
         if self.enabled:
-            self.changes_by_command.append((args, {key: (_EXISTING, _EXISTING)}))
+            self.changes_by_command.append((args, implied_change(key)))
 
     def changed_keys(self) -> dict[bytes, None]:
         """Return the keys that the current entry invalidates in client-side caches."""

@@ -8,18 +8,7 @@ from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from comity.formats.versions import (
-    SUPPORTED,
-    WITH_DEFERRED_INDEXING,
-    WITH_EXACT_WATCHES,
-    WITH_HIDDEN_PROBE_KEYS,
-    WITH_INDEXING_LIMITS,
-    WITH_LARGE_COLLECTIONS,
-    WITH_LOCKED_EXPIRY,
-    WITH_PAGED_STRINGS,
-    WITH_SHORT_CURSORS,
-    WITH_WHOLE_REQUESTS,
-)
+from comity.formats.versions import SUPPORTED, WITH_ABORTING_LIMITS
 from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, FAMILY_FIELDS, HASH_BYTES, VALUE, VERSION, Cell
@@ -32,10 +21,23 @@ from comity.store.limits import (
     ENCODING_LIMITS,
     FORMAT_9_ELEMENTS,
     MAX_ELEMENTS,
+    MAX_STORED_BYTES,
     MAX_STRING_BYTES,
     REPLY_BYTES_PER_SCANNED_KEY,
 )
+from comity.store.old_formats import (
+    WITH_DEFERRED_INDEXING,
+    WITH_EXACT_WATCHES,
+    WITH_HIDDEN_PROBE_KEYS,
+    WITH_INDEXING_LIMITS,
+    WITH_LARGE_COLLECTIONS,
+    WITH_LOCKED_EXPIRY,
+    WITH_PAGED_STRINGS,
+    WITH_SHORT_CURSORS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.sessions.client_sessions import SessionTable
+from comity.store.state.change_feed import EXPIRED
 from comity.store.state.deletions import Deletions, encode_words
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.state.index_definition import Definition
@@ -47,6 +49,7 @@ from comity.store.state.key_versions import (
     unwatched_version,
     watched_index,
 )
+from comity.store.state.lease_table import LeaseTable
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
@@ -154,6 +157,7 @@ class CommandContext(WriteBackCache):
         "keeps_expired_copies",
         "keys",
         "keys_in",
+        "leases",
         "limits",
         "logged_max_elements",
         "now_ms",
@@ -177,8 +181,6 @@ class CommandContext(WriteBackCache):
 
     has_all_keys = True
     """Whether this context holds all keys of a group, rather than a fetched subset."""
-    reclaims_promptly = True
-    """Whether expired keys are normally deleted before the next write."""
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int, clients: SessionTable) -> None:
         super().__init__(engine, prefix, cache_bytes)
@@ -189,16 +191,16 @@ class CommandContext(WriteBackCache):
         """An index of hashes by the expiry time of their earliest field."""
         self.field_ttls_set = 0
         """An upper bound on the hash fields that the current log entry has given a TTL."""
+        self.leases: LeaseTable | None = None
+        """Only a state machine's context has them."""
         self.deletions = Deletions()
         self.catalogue = b""
-        self.catalogue_version = 0
-        self.frozen_version = 0
+        self.catalogue_version = self.frozen_version = 0
         self.txns = TxnTable()
         """The locks and outcomes of cross-shard transactions."""
         self.keys = 0
         """The number of keys, including expired ones that are not reclaimed yet."""
-        self.now_ms = 0
-        self.index = 0
+        self.now_ms = self.index = 0
         self.format = SUPPORTED.newest
         """The cluster format version of the log entry being applied; see `Proposal.format`."""
         self.has_fixed_format = False
@@ -263,11 +265,21 @@ class CommandContext(WriteBackCache):
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
 
     @property
+    def runs_requests_whole(self) -> bool:
+        """Whether the result of a transaction is independent of what shares its log entry."""
+        return self.format >= WITH_WHOLE_REQUESTS
+
+    @property
     def short_cursors(self) -> bool:
         """Whether the SCAN family uses short cursors. CLIENT ONCE stores its replies, so a group with a fixed
         format keeps the long ones there.
         """
         return self.format >= WITH_SHORT_CURSORS or (self.has_fixed_format and not self.inside_client_once)
+
+    @property
+    def has_log(self) -> bool:
+        """Whether a log orders the writes, unlike in a leaderless keyspace or an external backend."""
+        return True
 
     @property
     def can_page_strings(self) -> bool:
@@ -337,7 +349,7 @@ class CommandContext(WriteBackCache):
     @property
     def hides_probe_keys(self) -> bool:
         """Whether replies leave out the keys of the consistency probe (see `probe_keys`). A reply that CLIENT
-        ONCE stores is replicated state, so before format 9 it must include them, as in older releases.
+        ONCE stores is replicated state, so before format 9 it must include them.
         """
         return not self.inside_client_once or self.format >= WITH_HIDDEN_PROBE_KEYS
 
@@ -499,6 +511,7 @@ class CommandContext(WriteBackCache):
             value = value.writable()
         if value.metadata and kind.has_field_ttls and value.metadata <= self.now_ms:
             drop_expired(value, self.now_ms, len(value.trees[2]))
+            self.changes.imply(EXPIRED, key)
             self.save(key, value)
             return self.for_update(key, kind)
         return value
@@ -605,6 +618,9 @@ class CommandContext(WriteBackCache):
             return False
         self._record_deletion(key, old)
         return not 0 < old[EXPIRES_MS] <= self.now_ms
+
+    def is_past(self, time_ms: int) -> bool:
+        return time_ms <= self.now_ms
 
     def has_expired_data(self) -> bool:
         """Return whether a key or hash field has expired and is not reclaimed yet."""
@@ -764,7 +780,8 @@ def _as_paged_string(value: Value) -> PagedString:
 def check_length(size: int, limit: int = MAX_STRING_BYTES) -> None:
     """Raise `CommandError` if a string of `size` bytes would exceed `limit`."""
     if size > limit:
-        raise CommandError(TOO_LONG)
+        is_valid_in_redis = size <= MAX_STORED_BYTES
+        raise LimitError(TOO_LONG, WITH_ABORTING_LIMITS) if is_valid_in_redis else CommandError(TOO_LONG)
 
 
 def _is_same_value(value: Value, other: object) -> bool:

@@ -22,8 +22,8 @@ from typing import NamedTuple
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from comity.formats.versions import WITH_EXACT_WATCHES
 from comity.store.errors import REBUILD_ADVICE, StateError
+from comity.store.old_formats import WITH_EXACT_WATCHES
 from comity.store.state.probe_keys import is_probe_key
 
 WATCH_BUCKETS = 1024

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from comity.formats.versions import SUPPORTED, WITH_LOCKED_EXPIRY
+from comity.formats.versions import SUPPORTED
+from comity.store.old_formats import WITH_LOCKED_EXPIRY
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import WHOLE_GROUP
 from comity.store.values.value import Value

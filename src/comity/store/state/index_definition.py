@@ -10,6 +10,8 @@ FieldKind = Literal["TAG", "NUMERIC", "TEXT", "VECTOR", "GEO"]
 Analysis = Literal["plain", "redis"]
 ELEMENT_BYTES = {"FLOAT32": 4, "FLOAT64": 8, "FLOAT16": 2, "BFLOAT16": 2}
 """The size of each type of vector element."""
+DELETES_DOCUMENTS = b"ONIDLE", b"DD"
+"""The option of a TEMPORARY index that takes its documents with it. Since format 17."""
 
 
 class VectorSpace(msgspec.Struct, frozen=True, array_like=True):
@@ -67,8 +69,8 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     stop_words: tuple[bytes, ...] = ()
     arguments: tuple[bytes, ...] = ()
     """The arguments of FT.CREATE after the name, with which another server can create the same index.
-    ANALYSIS can only be the first, and is there unless the rest implies it under the default setting.
-    TEMPORARY can only be next.
+    ANALYSIS can only be the first, and is there unless the rest implies it under the setting `plain`.
+    TEMPORARY can only be next, followed by `DELETES_DOCUMENTS` unless the documents stay.
     """
     analysis: Analysis = "plain"
     """With "redis", words are stemmed, parameters are unescaped, and results are ranked by default."""
@@ -89,6 +91,12 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
         if self.idle_seconds is not None:
             return values
         return values[: self.__struct_fields__.index("idle_seconds" if self.keeps_statistics else "analysis")]
+
+    @property
+    def deletes_documents(self) -> bool:
+        """Whether the documents are deleted when the index is dropped for being idle."""
+        at = 4 if self.arguments[:1] == (b"ANALYSIS",) else 2
+        return self.idle_seconds is not None and self.arguments[at : at + 2] == DELETES_DOCUMENTS
 
     @property
     def needs_stemmer(self) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import msgspec
 
 from comity.store.state.prefix_map import PrefixMap
+from comity.store.state.search_snapshots import Snapshots
 from comity.store.state.shard_index import ShardIndex
 from comity.store.values.rows import Rows, encode
 
@@ -27,8 +28,12 @@ class IndexSet(dict[int, ShardIndex]):
         "_flushed_version",
         "_has_unflushed_deferrals",
         "_numbers",
+        "all_changed_at",
+        "changed_at",
         "deferred",
         "is_overdue",
+        "snapshot_name",
+        "snapshots",
         "version",
         "written",
     )
@@ -38,6 +43,12 @@ class IndexSet(dict[int, ShardIndex]):
         self.version = 0
         self.written: set[int] = set()
         """The indexes with a document that was written since `take_written`. This is not replicated state."""
+        self.changed_at: dict[int, int] = {}
+        self.all_changed_at = 0
+        """Like `changed_at`, a log index for `last_change`. Neither is replicated."""
+        self.snapshots = Snapshots()
+        self.snapshot_name = b""
+        """In the view of one of the `snapshots`, its name."""
         self.deferred: dict[bytes, int] = {}
         """The keys that later log entries will index, in order, each with the first index that lacks it."""
         self.is_overdue = False
@@ -65,6 +76,14 @@ class IndexSet(dict[int, ShardIndex]):
         """Return and reset `written`."""
         written, self.written = self.written, set()
         return written
+
+    def last_change(self, number: int) -> int:
+        """Return a log index since which the documents of an index have not changed, except by expiry."""
+        return self.changed_at.get(number, self.all_changed_at)
+
+    def note_change_of_all(self, log_index: int) -> None:
+        """Record that a log entry may have changed any document."""
+        self.changed_at, self.all_changed_at = {}, log_index
 
     def numbers_for(self, key: bytes) -> list[int]:
         """Return the indexes that have a prefix of a key, in order. The other indexes cost nothing."""
@@ -100,6 +119,7 @@ class IndexSet(dict[int, ShardIndex]):
         copy.version = self.version
         for number in self if numbers is None else filter(self.__contains__, numbers):
             copy[number] = self[number].on_rows(view)
+            copy.changed_at[number] = self.last_change(number)
         copy.map_prefixes()
         return copy
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 
-class PrefixMap(Generic[V]):
+class PrefixMap[V]:
     """Values by prefix. A search costs one lookup for each distinct length of the prefixes."""
 
     def __init__(self) -> None:

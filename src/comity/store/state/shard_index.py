@@ -37,6 +37,22 @@ class Indexed(msgspec.Struct, array_like=True, gc=False):
 decode_indexed = msgspec.msgpack.Decoder(Indexed).decode
 
 
+class Oversized:
+    """Finds the documents in `ShardIndex.failed` that have only been too large. It is not replicated, and is
+    shared by an index and its views.
+    """
+
+    __slots__ = ("complete_from", "keys", "stems")
+
+    def __init__(self, is_complete: bool) -> None:
+        self.keys: set[bytes] = set()
+        """Their keys, and some that are no longer among them."""
+        self.complete_from = 0 if is_complete else None
+        """The first log index whose state has no others, or None until a search has examined all."""
+        self.stems: dict[bytes, bytes] = {}
+        """The stems of their words, as far as searches have computed them."""
+
+
 class _Record(msgspec.Struct, array_like=True):
     """The stored form of an index, without the nodes below the roots."""
 
@@ -63,6 +79,7 @@ class ShardIndex:
         "is_unflushed",
         "next_position",
         "nodes",
+        "oversized",
         "terms",
         "total_length",
         "trees",
@@ -82,6 +99,7 @@ class ShardIndex:
         """The encoded `Indexed` of each key that searches can find."""
         self.failed = Tree(nodes, next(roots))
         """An encoded `Indexed` without values for each key that the index covers but cannot hold."""
+        self.oversized = Oversized(is_complete=not len(self.failed))
         self.vectors = {
             at: Tree(nodes, next(roots)) for at, field in enumerate(definition.fields) if field.vectors
         }
@@ -129,7 +147,7 @@ class ShardIndex:
         """Like `on_rows`, for a copy that will be changed instead of searched."""
         nodes = ValueRows(view, self.nodes.collection_id, self.nodes.last_row, self.nodes.content_bytes)
         index = ShardIndex(self.definition, self.next_position, nodes, (tree.root for tree in self.trees))
-        index.total_length = self.total_length
+        index.total_length, index.oversized = self.total_length, self.oversized
         return index
 
     def adopt(self, draft: ShardIndex) -> None:

@@ -66,8 +66,8 @@ _decode = msgspec.msgpack.Decoder(Record).decode
 class TxnTable:
     """The prepared transactions, locks and outcomes of one group.
 
-    It also keeps unreplicated hints, which the node reads and clears: whether locks were released, which
-    coordinator nodes had a transaction hit a lock, and which outcomes their coordinators have not collected.
+    It also keeps unreplicated hints, which the node reads and clears: whether locks were released, and which
+    outcomes their coordinators have not collected.
     """
 
     __slots__ = (
@@ -75,8 +75,8 @@ class TxnTable:
         "_reply_bytes",
         "_writers",
         "abandoned",
-        "blocked_coordinators",
         "floors",
+        "last_count_change",
         "locks_released",
         "on_incarnation",
         "outcomes",
@@ -84,7 +84,7 @@ class TxnTable:
         "votes",
     )
 
-    def __init__(self, data: bytes = b"") -> None:
+    def __init__(self, data: bytes = b"", log_index: int = 0) -> None:
         self.votes: dict[TxnId, PreparedTxn] = {}
         self.outcomes: dict[TxnId, TxnOutcome] = {}
         self.replies: dict[TxnId, bytes] = {}
@@ -99,7 +99,8 @@ class TxnTable:
         self._writers: dict[bytes, TxnId] = {}
         self._readers: Counter[bytes] = Counter()
         self.locks_released = False
-        self.blocked_coordinators: set[int] = set()
+        self.last_count_change = log_index
+        """A log index after which no commit has changed the number of keys. It is not stored."""
         self.abandoned: deque[tuple[TxnId, bool, bytes]] = deque(maxlen=MAX_ABANDONED)
         """The outcomes that recovery has dropped, as (transaction, whether it committed, its replies)."""
         if data:
@@ -138,6 +139,12 @@ class TxnTable:
         if not self._writers.keys().isdisjoint(keys):
             return True
         return writes and not self._readers.keys().isdisjoint(keys)
+
+    def locked(self, keys: set[bytes]) -> set[bytes]:
+        """Return those of `keys` that a lock keeps others from writing."""
+        if WHOLE_GROUP in self._writers or WHOLE_GROUP in self._readers:
+            return keys
+        return (self._writers.keys() & keys) | (self._readers.keys() & keys)
 
     def with_shared_lock(self, keys: Collection[bytes] | None) -> Collection[bytes]:
         """Return those of `keys` that a shared lock covers. For None, return the names of all such locks."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from comity.formats.versions import WITH_CORRECTED_PARSING
 from comity.store.command import Apply
 from comity.store.compat.arguments import INTEGER_MAX, integer
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_CORRECTED_PARSING
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import parse_double
 

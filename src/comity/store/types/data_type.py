@@ -181,6 +181,16 @@ class Copying(NamedTuple):
     """Returns what RESTORE would change in another server's value, or ""."""
     replay: Callable[[Replayer, list[bytes]], bytes] | None = None
     """Replays a logged write that has the right number of arguments, if servers differ in what it does."""
+    has_fixed_encodings: bool = False
+    """Whether a server uses an unknown RDB type only for something that the usual commands do not show."""
+    source_loss: Callable[[Source, bytes], str] | None = None
+    """Returns what the `SourceReader` leaves out of a key, or ""."""
+    on_arrival: Callable[[CommandContext, bytes, Any], None] | None = None
+    """Called after RESTORE, COPY, RENAME or MOVE has stored a value at a key, with the replaced one."""
+    has_exact_length: Callable[[Value], bool] | None = None
+    """Returns whether a copy has as many entries in its first tree as a value. With None, it always has."""
+    is_only_in_comity: bool = False
+    """Whether no other server has the type, even with a module."""
 
 
 class Preview(NamedTuple):
@@ -259,6 +269,7 @@ def replacing(key: bytes, expires_ms: int, commands: Iterable[Words]) -> Iterato
     if first and first[0][0] == b"SET":  # SET does both, and is the only way in a quorum keyspace.
         yield *first[0], *((b"PXAT", b"%d" % expires_ms) if expires_ms else ())
         return
-    yield from chain([(b"DEL", key)], first, rest)
+    is_replaced = first and first[0][0] == b"REV.LOAD"  # It must see the old revision, and leave no gap.
+    yield from chain([] if is_replaced else [(b"DEL", key)], first, rest)
     if expires_ms:
         yield b"PEXPIREAT", key, b"%d" % expires_ms

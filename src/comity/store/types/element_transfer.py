@@ -8,7 +8,8 @@ from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
+from comity.formats.versions import FIRST
+from comity.store.old_formats import WITH_LARGE_COLLECTIONS
 from comity.store.rdb.reading import Decoder, Reader
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (

@@ -7,24 +7,22 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, zip_longest
 from math import isinf
 from operator import add
-from typing import Any, TypeVar
+from typing import Any
 
 from xxhash import xxh3_64_digest
 
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_INSERTION_ORDER, WITH_LARGE_COLLECTIONS
+from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.cursors import bucket_start, parse_cursor
 from comity.store.compat.glob import reporting_matcher
 from comity.store.compat.replies import joined_bulks
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.old_formats import WITH_CORRECTED_REPLIES, WITH_INSERTION_ORDER, WITH_LARGE_COLLECTIONS
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.partial_tree import PartialTree
 from comity.store.values.tree import Tree
-
-T = TypeVar("T")
-Places = TypeVar("Places", bound=Iterable[bytes])
 
 Span = tuple[list[bytes], list[Any]]
 """Tree keys and their values, of which a set has none."""
@@ -97,7 +95,7 @@ def check_decoded(ctx: CommandContext, count: int, size: int) -> None:
             raise LimitError(COMMAND_OUTPUT_EXCEEDED % ctx.limits.written_bytes)
 
 
-def stepwise(ctx: CommandContext, elements: Iterable[T]) -> Iterator[T]:
+def stepwise[T](ctx: CommandContext, elements: Iterable[T]) -> Iterator[T]:
     """Iterate over elements that are in memory, and report progress as if their leaves were loaded."""
     rest = iter(elements)
     while some := list(islice(rest, ctx.rows.leaf_entries)):
@@ -132,7 +130,7 @@ def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
     )
 
 
-def check_bytes(ctx: CommandContext, places: Places) -> Places:
+def check_bytes[Places: Iterable[bytes]](ctx: CommandContext, places: Places) -> Places:
     """Return the tree keys `places`, or raise `CommandError` if one command may not hold their bytes."""
     limit = ctx.limits.written_bytes if ctx.format >= WITH_LARGE_COLLECTIONS else FORMAT_9_ELEMENT_BYTES
     if sum(map(len, places)) > limit:
@@ -305,8 +303,15 @@ def parse_double(text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
     C's strtod, this rejects NaN, hexadecimal numbers and leading spaces.
     """
     if len(text) > MAX_DIGITS or not (text.isdigit() or _NUMBER.fullmatch(text)):
-        raise CommandError(error_text)
+        raise (
+            LimitError(error_text, WITH_ABORTING_LIMITS) if is_long_number(text) else CommandError(error_text)
+        )
     return float(text)
+
+
+def is_long_number(text: bytes) -> bool:
+    """Return whether a text begins like a number, and is too long for `parse_double`."""
+    return len(text) > MAX_DIGITS and not text[:MAX_DIGITS].strip(b"+-.0123456789eE")
 
 
 def parse_score(ctx: CommandContext | None, text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:

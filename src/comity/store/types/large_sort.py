@@ -11,11 +11,9 @@ from collections.abc import Iterable, Iterator
 from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.store.values.packing import Packer
-
-Item = TypeVar("Item", bound=Any)
 
 RUN_ITEMS = 16_384
 """About this many items are sorted in one step."""
@@ -25,7 +23,7 @@ MIN_SELECTION_RATIO = 32
 """A heap selects one in this many items faster than a sort."""
 
 
-def first_sorted(
+def first_sorted[Item: Any](
     items: Iterable[Item], count: int, total: int, reverse: bool = False, packer: Packer[Item] | None = None
 ) -> Iterable[Item]:
     """Return the first `count` in sort order of at most `total` items. If those are few, hold no others.
@@ -38,12 +36,12 @@ def first_sorted(
     return islice(_in_order(items, reverse, packer), min(count, total))
 
 
-def large_sorted(items: list[Item]) -> list[Item]:
+def large_sorted[Item: Any](items: list[Item]) -> list[Item]:
     """Return `sorted(items)`."""
     return sorted(items) if len(items) <= RUN_ITEMS else list(_in_order(items))
 
 
-def _in_order(
+def _in_order[Item: Any](
     items: Iterable[Item], reverse: bool = False, packer: Packer[Item] | None = None
 ) -> Iterator[Item]:
     """Read all items, and return them in order: sort runs, cut them into blocks, and merge the blocks."""
@@ -58,7 +56,7 @@ def _in_order(
     return chain.from_iterable(_merged_pieces(blocks, reverse, packer))
 
 
-def _merged_pieces(
+def _merged_pieces[Item: Any](
     blocks: list[tuple[Item, Any]], reverse: bool, packer: Packer[Item] | None
 ) -> Iterator[list[Item]]:
     """Use up the (first item, block) pairs, which are in the opposite order, and yield their items in pieces.

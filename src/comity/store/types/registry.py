@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Any
 
 from comity.formats.errors import FormatError
-from comity.store.engines.layout import Cell
+from comity.store.engines.layout import VALUE, Cell
 from comity.store.rdb.files import MILLISECONDS
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
@@ -15,13 +15,24 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import MODULE, module_name
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
-from comity.store.types import bloom_filters, hashes, json, lists, sets, sorted_sets, streams, strings
+from comity.store.types import (
+    bloom_filters,
+    hashes,
+    json,
+    lists,
+    revisioned,
+    sets,
+    sorted_sets,
+    streams,
+    strings,
+)
 from comity.store.types.data_type import DataType, Digest, RdbCodec, RdbType, Words
 from comity.store.types.digests import sum_of
 from comity.store.values.value import KINDS
 
 TYPES = tuple(
-    package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters, json)
+    package.DATA_TYPE
+    for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters, json, revisioned)
 )
 
 TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}
@@ -36,6 +47,19 @@ _CODECS = {rdb_type: (each, codec) for each in TYPES for rdb_type, codec in each
 def type_of(data: Any) -> DataType:
     """Return the type of a stored value. Raise `KeyError` if its `Kind` is not registered."""
     return TYPE_BY_KIND[None if data.__class__ is bytes else data.kind]
+
+
+def put_copy(ctx: CommandContext, key: bytes, data: Any, expires_ms: int) -> None:
+    """Store a value that comes from another key or from a payload."""
+    old = ctx.cell(key) if type_of(data).copying.on_arrival else None
+    ctx.put(key, data, expires_ms)
+    note_arrival(ctx, key, data, old)
+
+
+def note_arrival(ctx: CommandContext, key: bytes, data: Any, old: Cell | None) -> None:
+    """Call `Copying.on_arrival` for a value that has replaced the record `old`, unless it has expired."""
+    if (on_arrival := type_of(data).copying.on_arrival) and ctx.cell(key) is not None:
+        on_arrival(ctx, key, old and old[VALUE])
 
 
 def find_codec(number: int, flavor: Flavor, module: str) -> tuple[DataType, RdbCodec] | None:
@@ -54,12 +78,17 @@ def open_payload(payload: bytes) -> tuple[DataType, RdbCodec, Reader]:
     return *found, Reader(value)
 
 
+def type_created_by(first: Words) -> DataType:
+    """Return the data type of a value, given the first command of a codec or a source reader."""
+    return open_payload(first[3])[0] if first[0] == b"RESTORE" else TYPE_BY_COMMAND[first[0]]
+
+
 def digest_of(commands: Iterable[Words]) -> Digest | None:
     """Digest the type and the value that the commands of a codec or a source reader create, if they do."""
     rest = iter(commands)
     if (first := next(rest, None)) is None:
         return None
-    data_type = open_payload(first[3])[0] if first[0] == b"RESTORE" else TYPE_BY_COMMAND[first[0]]
+    data_type = type_created_by(first)
     found = data_type.copying.digest(chain([first], rest))
     return found._replace(value=found.value + sum_of([data_type.name]))
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse
 
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_LARGE_COLLECTIONS
 from comity.store.errors import LimitError
+from comity.store.old_formats import WITH_ENTRY_FORMATS, WITH_LARGE_COLLECTIONS
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import LOOKUPS_PER_VISIT, TOO_LONG, charge_combination, check_count
 from comity.store.values.tree import Tree

@@ -17,8 +17,8 @@ from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Any
 
-from comity.formats.versions import WITH_INSERTION_ORDER
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
+from comity.store.old_formats import WITH_INSERTION_ORDER
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import HASH_BYTES, SMALL_COLLECTION_ELEMENTS, Span, small_span
 from comity.store.values.field_ttl import UnexpiredFields

@@ -60,6 +60,15 @@ def next_expiry_ms(value: Value, now_ms: int) -> int:
     return int.from_bytes(order.at(position)[0][:TIME_BYTES], "big") if position < len(order) else 0
 
 
+def previous_expiry_ms(value: Value, now_ms: int) -> int:
+    """Return the latest expiry time of any field that has expired by `now_ms`, or 0 if there is none."""
+    if len(value.trees) == 1:
+        return 0
+    order = value.trees[2]
+    position = order.rank(_sortable_time(now_ms + 1))
+    return int.from_bytes(order.at(position - 1)[0][:TIME_BYTES], "big") if position else 0
+
+
 def last_expiry_ms(value: Value) -> int:
     """Return the time at which all fields will have expired, or 0 if some field has no TTL."""
     if not first_expiry_ms(value) or len(value.trees[2]) < len(value.trees[0]):

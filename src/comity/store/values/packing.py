@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Generic, TypeVar
 
 import msgspec
 
 from comity.store.values.node import ENTRY_BYTES
-
-Item = TypeVar("Item")
 
 CHUNK_ITEMS = 4096
 
@@ -19,7 +16,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(frozen=True)
-class Packer(Generic[Item]):
+class Packer[Item]:
     """Encodes and decodes lists of one type of item."""
 
     decode: Callable[[bytes], list[Item]]
@@ -41,7 +38,7 @@ STRINGS: Packer[bytes] = Packer(
 )
 
 
-class PackedList(Generic[Item]):
+class PackedList[Item]:
     """An immutable series of items that can be iterated over. All but the last few are packed."""
 
     __slots__ = ("_chunks", "_packer", "_tail", "_total", "size_bytes")

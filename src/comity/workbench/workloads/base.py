@@ -34,7 +34,7 @@ class Request(msgspec.Struct, frozen=True):
     """An error code that counts as success with the result None, such as "key does not exist"."""
 
 
-Script = Generator[Request, Any, None]
+Script = Generator[Request, Any]
 """A client's program, written as `result = yield request`. The result is None if the request did not succeed,
 or was answered with its `nothing` error code.
 """

@@ -199,6 +199,7 @@ def test_sharded_keyspace_works_and_unsafe_ones_are_rejected():
 def test_other_keys_keep_their_history(cluster):
     with Lock(cluster.client(1), "job"):
         cluster.execute(1, "SET", "a", 1)
+    cluster.execute(1, "GET", "a")
     assert check_history(cluster.history("a")).valid
     with pytest.raises(UnsuitableHistory, match="a lease uses it"):
         cluster.history("{job}.0")
@@ -426,17 +427,19 @@ def test_acquire_pauses_only_if_it_leaves_no_gaps_and_may_wait(cluster, gap_s, t
     assert sum(each > 0.1 for each in waits_s) == pauses
 
 
-def test_leader_whose_callback_fails_keeps_the_lead_and_says_so(cluster, caplog):
-    with Election(cluster.client(1), "job", "a", on_elected=lambda _: 1 / 0) as election:
+def test_leader_whose_callback_fails_keeps_the_lead_only_on_request(cluster, caplog):
+    with Election(
+        cluster.client(1), "job", "a", on_elected=lambda _: 1 / 0, resign_on_error=False
+    ) as election:
         assert election.wait_until_elected(1)
         assert not election.wait_until_lost(2)
-    assert "'a' keeps the lead of 'job'" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
 
 
 def test_leader_that_resigns_tries_once_a_second_until_another_takes_over(cluster):
     events = []
     callbacks = {"on_elected": lambda _: events.append("+a") or 1 / 0, "on_lost": lambda: events.append("-a")}
-    with Election(cluster.client(1), "job", lease_s=600, resign_on_error=True, **callbacks):
+    with Election(cluster.client(1), "job", lease_s=600, **callbacks):
         cluster.run(2.5)
         candidate(cluster.client(1), "b", events)
         cluster.run(2)

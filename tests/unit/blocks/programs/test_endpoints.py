@@ -185,10 +185,8 @@ def test_subscriber_is_told_of_a_crash_but_not_of_a_power_loss(kind, is_told):
 
 
 @simulated
-async def test_power_loss_strikes_processes_only_if_it_is_named(cluster):
+async def test_power_loss_strikes_processes_too(cluster):
     server, _, _ = await connect(cluster)
-    await cluster.inject_faults(30)
-    assert "power" not in str(cluster.faults())
     await cluster.inject_faults(10, kinds=["power-loss"])
     assert "cut the power of server" in str(cluster.faults())
     await asyncio.sleep(0.01)

@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,8 @@ import pytest
 
 pytestmark = pytest.mark.slow
 GUIDE = (Path(__file__).parents[4] / "docs/library/testing-asyncio-programs.md").read_text(encoding="utf-8")
-SHOP, FIX, COUNT = re.findall(r"^```py\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
+OUTBOX = Path(__file__).parents[4] / "examples/outbox"
+SHOP, FIX, DEPLOYMENT, COUNT = re.findall(r"^```py\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
 
 
 def run_pytest(folder, *arguments, hash_seed=1):
@@ -61,3 +63,28 @@ def test_counters_report_is_as_shown_and_repeats_by_its_command(tmp_path):
         assert line.strip() == "..." or line.strip() in without_times(report)
     _, *arguments = shlex.split(re.search("To repeat it: (.*)", report)[1])
     assert events_in(report_in(run_pytest(tmp_path, *arguments, hash_seed=77))) == events_in(report) != []
+
+
+def test_deployments_test_is_that_of_the_example():
+    assert (OUTBOX / "test_orders.py").read_text(encoding="utf-8").endswith(DEPLOYMENT)
+
+
+def run_deployment(folder, shop, *arguments, hash_seed=1):
+    shutil.copytree(OUTBOX, folder, dirs_exist_ok=True)
+    test = f"test_orders.py::test_every_order_ships[{shop}]"
+    return run_pytest(folder, test, "--comity-shrink=0", *arguments, hash_seed=hash_seed)
+
+
+@pytest.mark.soak
+def test_default_seeds_find_a_lost_job_and_its_seed_repeats(tmp_path):
+    output = run_deployment(tmp_path, "shop")
+    assert re.search(r"assert \[\d+.*\] == \[\]", output)
+    report = report_in(output)
+    assert "was the same" in report
+    seed = re.search(r"--comity-seed=\d+", report)[0]
+    assert events_in(report_in(run_deployment(tmp_path, "shop", seed, hash_seed=77))) == events_in(report)
+
+
+@pytest.mark.parametrize("seeds", [2, pytest.param(20, marks=pytest.mark.soak)])
+def test_shop_with_outbox_ships_every_order(tmp_path, seeds):
+    assert " 1 passed" in run_deployment(tmp_path, "shop_with_outbox", f"--comity-seeds={seeds}")

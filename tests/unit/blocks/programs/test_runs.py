@@ -209,6 +209,24 @@ def test_garbage_of_an_earlier_test_is_not_finalized_during_a_run():
     assert abs(finalized[0] - time.time()) < 600
 
 
+@pytest.mark.slow
+def test_dropped_cycle_is_finalized_during_a_quiet_run_at_a_time_that_the_seed_decides():
+    async def main(_):
+        times_s, start_s = [], time.monotonic()
+
+        class Litter:
+            def __del__(self):
+                times_s.append(time.monotonic() - start_s)
+
+        litter = Litter()
+        litter.cycle = litter
+        del litter
+        await asyncio.sleep(31)
+        return times_s.pop()
+
+    assert run(main, 1) == run(main, 1) != run(main, 2)
+
+
 def test_misuse_gets_a_clear_error():
     async def main(cluster):
         with pytest.raises(RuntimeError, match=r"asyncio\.sleep"):

@@ -327,3 +327,17 @@ def test_os_exit_ends_only_its_process_and_fails_the_run_unless_the_status_is_ze
     with pytest.raises(RuntimeError, match=r"has called os._exit\(3\)"):
         small_programs.run(lambda cluster: main(cluster, 3))
     assert small_programs.run(lambda cluster: main(cluster, 0)) == []
+
+
+@pytest.mark.parametrize("kind", [lambda work: work, as_coroutine])
+@pytest.mark.parametrize(
+    ("crash", "name"),
+    [(lambda: signal.alarm(1), "SIGALRM"), (lambda: os.kill(os.getpid(), signal.SIGSEGV), "SIGSEGV")],
+)
+def test_process_that_dies_of_its_own_signal_fails_the_run(kind, crash, name):
+    async def main(cluster):
+        cluster.start(kind(lambda: (crash(), time.sleep(9))), name="worker")
+        await asyncio.sleep(2)
+
+    with pytest.raises(RuntimeError, match=f"{name} has ended the process worker"):
+        run(main)

@@ -9,7 +9,6 @@ import time
 import pytest
 from tests.support.small_programs import run, run_plain
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 KINDS = [threading.Lock, threading.RLock, threading.Condition, threading.BoundedSemaphore]
 
 
@@ -19,7 +18,7 @@ def hold(lock, seconds):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_lock_excludes_threads_of_one_process_without_a_warning(kind):
+def test_lock_excludes_threads_of_one_process(kind):
     lock = kind()
 
     async def main(_):
@@ -31,7 +30,7 @@ def test_lock_excludes_threads_of_one_process_without_a_warning(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_waiting_for_another_process_warns_and_its_kill_frees_the_lock(kind):
+def test_kill_frees_a_lock_that_processes_may_share_unless_a_module_keeps_it(kind, monkeypatch):
     lock = kind()
 
     async def main(cluster):
@@ -43,7 +42,9 @@ def test_waiting_for_another_process_warns_and_its_kill_frees_the_lock(kind):
         first.kill()
         await second
 
-    with pytest.warns(RuntimeWarning, match="second shares a .* with process first.*Create it inside"):
+    run(main)
+    monkeypatch.setitem(globals(), "KEPT", lock)
+    with pytest.raises(RuntimeError, match=r"second shares a .*locks\.KEPT with process first.*Create it"):
         run(main)
 
 
@@ -63,7 +64,7 @@ def test_kill_leaves_a_lock_that_the_thread_has_given_up(kind):
     assert not run(main)
 
 
-def test_locks_of_the_standard_library_are_shared_without_a_warning():
+def test_locks_of_the_standard_library_are_shared():
     class Slow(logging.Handler):
         def emit(self, _):
             time.sleep(1)

@@ -4,7 +4,9 @@ import functools
 import itertools
 from contextlib import ExitStack, contextmanager
 
-from comity.blocks import ReplicatedObject, SimulatedCluster
+from tests.support.format_1_objects import copy_of
+
+from comity.blocks import SimulatedCluster
 
 _NAMES = (f"value-{number}" for number in itertools.count())
 
@@ -21,7 +23,7 @@ def copies(cls, **common):
     with ExitStack() as stack:
 
         def start(cls=cls, **options):
-            copy = ReplicatedObject(cls, client(), name, **common | options)
+            copy = copy_of(cls, client(), name, **common | options)
             stack.callback(copy.abort)
             return copy
 

@@ -5,12 +5,12 @@ import itertools
 from dataclasses import dataclass
 
 import pytest
+from tests.support.format_1_objects import copy_of
 
 from comity.blocks import (
     CopyStoppedError,
     DivergedError,
     NotDoneError,
-    ReplicatedObject,
     SimulatedCluster,
     UnknownOutcomeError,
 )
@@ -87,12 +87,13 @@ def start(cluster, request):
     copies, name = [], next(NAMES)
 
     def start(cls=Account, **options):
-        copies.append(ReplicatedObject(cls, cluster.client(1), name, **options))
+        copies.append(copy_of(cls, cluster.client(1), name, **options))
         if len(copies) == 1:
             copies[0].proxy.pad(request.param)
         cluster.run(0.05)
         return copies[-1]
 
+    start.is_large = bool(request.param)
     yield start
     for each in copies:
         each.abort()
@@ -109,6 +110,16 @@ def number_to_accept(copy):
     return int(str(raised.value).rpartition("=")[2])
 
 
+def replace_killed_code(start, cls):
+    """Only a small state has digests that can vouch for other code. For a large one, the user must."""
+    if not start.is_large:
+        return start(cls).proxy
+    stopped = start(cls)
+    number = number_to_accept(stopped)
+    stopped.close()
+    return start(cls, accept_history=number).proxy
+
+
 @pytest.mark.parametrize("faulty", [Typo, WithFee])
 def test_faulty_copies_store_nothing_and_the_earlier_code_recovers(start, faulty):
     deposit_and_crash(start())
@@ -121,13 +132,27 @@ def test_faulty_copies_store_nothing_and_the_earlier_code_recovers(start, faulty
 
 def test_accepted_history_is_stored_and_covers_no_later_call(start):
     deposit_and_crash(start())
-    number = number_to_accept(start(WithFee))
+    number = number_to_accept(stopped := start(WithFee))
+    stopped.abort()  # Or it would start again from the accepted state.
     accepting = start(WithFee, accept_history=number)
     assert accepting.proxy.balance == 99
     accepting.abort()
     deposit_and_crash(start())
     assert number_to_accept(start(WithFee, accept_history=number)) > number
     assert start().proxy.balance == 199
+
+
+def test_idle_accepting_copy_does_not_hold_up_the_checkpoint_of_another(cluster, start):
+    deposit_and_crash(start())
+    number = number_to_accept(stopped := start(WithFee))
+    stopped.abort()
+    first = start(WithFee, accept_history=number)
+    deposited = first.submit(WithFee.deposit, 1)
+    cluster.run(1)  # Its checkpoint waits for the crashed copies.
+    second = start(WithFee, accept_history=number)
+    cluster.run(25)
+    assert deposited.done()
+    assert first.proxy.balance == second.proxy.balance == deposited.result() == 99
 
 
 def test_accepting_copy_does_not_overrule_a_running_one(cluster, start):
@@ -145,7 +170,7 @@ def test_call_that_a_faulty_release_has_failed_stays_failed_after_the_rollback(s
     with pytest.raises(AttributeError):
         faulty.proxy.deposit(5)
     faulty.abort()
-    assert start().proxy.balance == 100
+    assert replace_killed_code(start, Account).balance == 100
 
 
 @pytest.mark.parametrize("faulty", [Typo, WithFee])
@@ -161,7 +186,7 @@ def test_other_result_for_an_equal_state_stops_no_copy(start):
     assert (old.proxy.tags(), new.proxy.tags(), old.proxy.tags()) == (["a", "b"], ["b", "a"], ["a", "b"])
     old.abort()
     new.abort()
-    assert start(Newer).proxy.deposit(1) == 1
+    assert replace_killed_code(start, Newer).deposit(1) == 1
 
 
 @pytest.mark.parametrize(
@@ -268,7 +293,7 @@ def test_only_the_call_that_would_now_succeed_is_left_out(start):
     for amount in -1, 15, -1:
         assert isinstance(old.submit(Account.charge, amount).exception(), ValueError)
     old.abort()
-    assert start(WithFee).proxy.balance == -2
+    assert replace_killed_code(start, WithFee).balance == -2
 
 
 def test_typo_does_not_pass_for_the_recorded_exception(start):
@@ -428,10 +453,12 @@ def test_copy_that_diverged_while_its_module_was_importing_starts_again(cluster,
         def deposit(self, amount):
             return super().deposit(defined_later(amount))  # noqa: F821
 
-    deposit_and_crash(start())
+    with monkeypatch.context() as patch:
+        patch.setitem(globals(), "defined_later", int)
+        deposit_and_crash(start(Importing))
     copy = start(Importing)
     assert "NameError" in copy.status().reason
-    monkeypatch.setitem(globals(), "defined_later", lambda amount: amount)
+    monkeypatch.setitem(globals(), "defined_later", int)
     cluster.run(idle_s)
     assert copy.proxy.balance == 100
 
@@ -445,7 +472,8 @@ def test_state_that_was_built_while_its_module_was_importing_is_built_again(
         def add(self, amount):
             super().add(amount * RATE)  # noqa: F821
 
-    old = start(format=version)
+    monkeypatch.setitem(globals(), "RATE", 1)
+    old = start(Importing, format=version)
     old.proxy.add(100)
     old.abort()
     monkeypatch.setitem(globals(), "RATE", 0)

@@ -9,11 +9,9 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, MappingView
 
 import pytest
-from tests.releases.old_sources import SIXTH, environment_of
 from tests.unit.blocks.replicated.reopening import client, copies, every_proxy
 
 from comity.blocks import CopyStoppedError, LamportClock
-from comity.blocks.replicated import Encoding
 from comity.blocks.replicated.containers import methods_of
 
 pytestmark = pytest.mark.slow
@@ -58,7 +56,7 @@ def test_generated_calls_match_the_plain_container(initial, format_):
             try:
                 outcome(function, initial.copy(), args)  # An empty container may not check their types.
                 expected = outcome(function, after, args)
-            except (TypeError, AttributeError, NotImplementedError):
+            except TypeError, AttributeError, NotImplementedError:
                 continue
             assert outcome(function, copy.proxy, args) == expected, (name, args, model)
             model = after
@@ -80,7 +78,7 @@ def test_exactly_the_calls_that_can_change_a_container_are_logged(initial):
             after = before.copy()
             try:
                 getattr(after, name)(*args)
-            except (TypeError, AttributeError, NotImplementedError, LookupError, ValueError):
+            except TypeError, AttributeError, NotImplementedError, LookupError, ValueError:
                 continue
             is_read = methods.check(name, len(args), ())
             has_changed |= before != after
@@ -189,26 +187,3 @@ def test_log_has_one_effect_whatever_the_hash_seed_and_the_snapshots():
     )
     assert first == second
     assert first.count("error=None") == sum(map(len, logs))
-
-
-RELEASED = """
-from comity.blocks.replicated.methods import CopyStoppedError, Methods
-for state, call in {calls}:
-    try:
-        Methods(type(state), ()).apply(state, call, None)
-    except CopyStoppedError:
-        print("stopped", end=" ")
-    print(state)
-"""
-
-
-def test_release_with_format_1_applies_a_call_exactly_or_stops():
-    lists = methods_of(list, [Encoding(memoryview, bytes, memoryview)])
-    calls = [
-        ([], lists.encode("extend", (iter([1]),), {})),
-        ({1}, methods_of(set, ()).encode("pop", (), {})),
-        ([], lists.encode("__iadd__", ([2],), {})),
-        *(([], lists.encode("append", (each,), {})) for each in (slice(1), LamportClock(), memoryview(b""))),
-    ]
-    printed = run_python(RELEASED.format(calls=calls), **environment_of(SIXTH))
-    assert printed.splitlines() == ["[1]", "stopped {1}", "[2]", *["stopped []"] * 3]

@@ -6,6 +6,7 @@ import uuid
 from dataclasses import dataclass
 
 import pytest
+from tests.support.format_1_objects import copy_of
 from tests.support.ledgers import Ledger
 
 import comity
@@ -14,7 +15,6 @@ from comity.blocks import (
     CopyStoppedError,
     DivergedError,
     IndeterminateError,
-    ReplicatedObject,
     SimulatedCluster,
     TwoPhaseCoordinator,
     read_only,
@@ -92,7 +92,7 @@ def start(cluster, name):
     copies = []
 
     def start(cls=Shelf, node=1, name=name, **options):
-        copies.append(ReplicatedObject(cls, cluster.client(node), name, **options))
+        copies.append(copy_of(cls, cluster.client(node), name, **options))
         return copies[-1]
 
     yield start
@@ -103,9 +103,9 @@ def start(cluster, name):
 
 def test_arguments_results_and_exceptions_share_nothing_with_the_state(start):
     shelf, other, item = start().proxy, start(node=2).proxy, Item("a")
-    shelf.add(item).append("result")
+    for fetched in shelf.add(item), shelf.items:
+        list.append(fetched, "past its own method, which refuses")
     item.name = "changed"
-    shelf.items.append("attribute")
     with pytest.raises(KeyError) as raised:
         shelf.add_and_fail((1, 2))
     raised.value.args[0].append("exception")
@@ -272,16 +272,6 @@ def test_proxy_is_a_participant_and_its_handle_says_so(cluster, start, name):
     assert start(Ledger, node=2).proxy.committed == [transaction.id]
 
 
-def test_replay_with_another_result_warns_once_and_names_the_method(start, caplog):
-    first = start(RandomShelf)
-    first.proxy.add(list(range(1000)))
-    acknowledged = [first.proxy.add_id() for _ in range(2)]
-    first.abort()
-    assert start(RandomShelf).proxy.items[1:] != acknowledged
-    (warning,) = [each for each in caplog.messages if "another result" in each]
-    assert "add_id" in warning
-
-
 def test_copy_that_differs_from_the_same_code_says_so_and_stays_stopped(start):
     first, second = start(RandomShelf), start(RandomShelf)
     assert len(second.proxy) == 0
@@ -291,12 +281,9 @@ def test_copy_that_differs_from_the_same_code_says_so_and_stays_stopped(start):
         len(second.proxy)
 
 
-def test_only_a_container_without_a_name_warns(start, caplog):
-    start(dict, name="replicated:dict")
-    start(name=None)
-    assert "without a name" not in caplog.text
-    assert start(dict[str, int], name=None).name == "replicated:dict"
-    assert "every replicated dict without a name" in caplog.text
+def test_container_needs_a_name_and_the_error_gives_the_former_one(start):
+    with pytest.raises(TypeError, match=r"needs a name.*'replicated:dict'"):
+        start(dict[str, int], name=None)
 
 
 def test_all_copies_stop_after_a_restore_and_the_next_one_does_not_wait_for_them(cluster, start, name):

@@ -7,6 +7,7 @@ import random
 import re
 import threading
 from array import array
+from copy import deepcopy
 
 import msgspec
 import pytest
@@ -139,7 +140,7 @@ def test_clocks_and_crdts_that_methods_change_stay_equal_in_every_copy(format_):
                 for call in WRITES[kind](draw.randrange(1, 9)):
                     draw.choice(running).proxy.call(index, *call)
             running[0].snapshot()
-            assert len({CODEC.encode(each.proxy.items) for each in running}) == 1
+            assert len({CODEC.encode(deepcopy(each.proxy.items)) for each in running}) == 1
 
 
 def test_replicas_inside_and_outside_an_object_lose_no_increment():
@@ -147,7 +148,7 @@ def test_replicas_inside_and_outside_an_object_lose_no_increment():
         shelf, given = start().proxy, used(blocks.PNCounter, "a", 1000)
         shelf.add(given)
         shelf.call(0, "increment", 100)
-        returned = shelf.items[0]
+        returned = deepcopy(shelf.items[0])
         shelf.call(0, "increment", 100)
         for outside in (given, returned):
             outside.increment(10)
@@ -275,6 +276,9 @@ def test_value_that_a_method_creates_outlives_a_copy_that_lacks_its_encoding(for
         old, new = start(), start(types=TYPES)
         old.proxy.add_array()
         new.proxy.add_array()
+        if format_ == 2:
+            with pytest.raises(ValueError, match="another copy cannot encode"):
+                new.snapshot()
         old.close()
         new.close()
         assert start(types=TYPES).proxy.items == [array("i", [1])] * 2

@@ -72,18 +72,22 @@ def test_used_field_is_never_dropped(kind, name):
     assert lacked == f"the field {name if kind == 'root' else 'Order'}.note"
     assert digests(new, "Order(1, 'x')", {})[0] != digests(old, "Order(1)", {})[0]
     assert new.receive(new, "Order(1, 'x')").note == "x"
-    if hasattr(old("Order(1)"), "__dict__"):
-        kept = old.codec.encode(old.receive(new, "Order(1, 'x')"))
-        assert new.codec.decode(kept, old.codec.fields()).note == "x"
-    else:
-        with pytest.raises(ValueError, match="note"):
-            old.receive(new, "Order(1, 'x')")
+    with pytest.raises(ValueError, match=r"\.note is in use"):
+        old.receive(new, "Order(1, 'x')")
+
+
+@every_kind
+@pytest.mark.parametrize("value", ["Order(1, 'x')", "Order(1, 'none')"])
+def test_renamed_field_is_not_replaced_by_a_default(kind, value):
+    old, new = Module(KINDS[kind][1]), Module(KINDS[kind][1].replace("note", "memo").replace("none", "other"))
+    with pytest.raises(ValueError, match=r"\.note is .*keep it in the class"):
+        new.receive(old, value)
 
 
 @pytest.mark.parametrize("container", ["dict.fromkeys", "set", "frozenset"])
 def test_keys_that_old_code_cannot_tell_apart_are_not_merged(container):
     old, new = versions("frozen")
-    with pytest.raises(ValueError, match="are equal in this process"):
+    with pytest.raises(ValueError, match="note is in use"):
         old.receive(new, f"{container}([Order(1, 'x'), Order(1, 'y')])")
 
 

@@ -95,11 +95,11 @@ def test_copy_that_lacks_a_method_does_not_wait_for_a_snapshot_that_cannot_be_st
         start().proxy.put("key", 1)
 
 
-def test_snapshot_fails_if_the_copy_whose_state_counts_cannot_encode_it(start):
+def test_other_code_stops_if_the_copy_whose_state_counts_cannot_encode_it(start):
     first = start(Newer).proxy
     first.put("large", list(range(1000)))
     first.set_order()
-    with pytest.raises(ValueError, match="another copy cannot encode"):
+    with pytest.raises(DivergedError, match="no other copy confirms"):
         start().snapshot()
 
 

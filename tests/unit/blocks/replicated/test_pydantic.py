@@ -76,7 +76,7 @@ def test_parsed_values_reach_every_copy(pydantic, format_):
         for proxy in every_proxy(start, copy):
             assert proxy[-3] == values[-3]
             for found, value in zip(proxy, values, strict=True):
-                assert (type(found), found) == (type(value), value)
+                assert (found.__class__, found) == (type(value), value)
 
 
 def test_new_field_of_a_model_gets_its_default(pydantic):

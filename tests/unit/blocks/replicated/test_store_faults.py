@@ -1,6 +1,7 @@
 """A copy's store fails at each command in turn, while the copy starts, writes, reads and takes a snapshot."""
 
 import pytest
+from tests.support.format_1_objects import copy_of
 
 from comity.blocks import (
     IndeterminateError,
@@ -75,7 +76,7 @@ def test_timeout_of_any_command_fails_and_repeats_no_call(monkeypatch, version, 
     client = SimulatedCluster(nodes=1).client(1)
     for count in range(60):
         store = fault(monkeypatch, count)
-        copy = ReplicatedObject(Journal, client, f"journal-{count}", format=version)
+        copy = copy_of(Journal, client, f"journal-{count}", format=version)
         assert [copy.proxy.add(item) for item in "ab"] == [1, 2]
         copy.snapshot()
         assert copy.proxy.add("c") == 3
@@ -93,7 +94,7 @@ def test_copy_reads_while_its_store_is_full_and_writes_again_afterwards(monkeypa
     client = SimulatedCluster(nodes=1).client(1)
     for count in range(60):
         store, done, unknown = OutOfMemory(monkeypatch, count), [], []
-        copy = ReplicatedObject(Journal, client, f"journal-{count}", format=version)
+        copy = copy_of(Journal, client, f"journal-{count}", format=version)
         for item in "abc":
             try:
                 copy.proxy.add(item)

@@ -7,6 +7,7 @@ import pathlib
 from collections import OrderedDict, defaultdict, deque
 
 import pytest
+from tests.support.format_1_objects import copy_of
 from tests.unit.blocks.replicated.reopening import copies
 
 from comity import AsyncClient
@@ -54,7 +55,7 @@ def test_wait_writes_nothing_and_runs_its_condition_once_for_each_state(cluster,
         box.wait_until(lambda state: state.items, 2)
     assert box.status().log_index == before
     ReplicatedObject(Box, cluster.client(1)).proxy.put(1)
-    future.result(0.1).append("to a copy")
+    list.append(future.result(0.1), "to a copy")
     assert (seen, box.proxy.items) == ([0, 1], [1])
 
 
@@ -173,9 +174,9 @@ def test_caches_that_a_condition_fills_are_no_change(size):
 
 
 def test_watch_yields_the_latest_value_that_differs_through_an_upgrade(cluster):
-    box = ReplicatedObject(Box, cluster.client(1), format=1)
+    box = copy_of(Box, cluster.client(1), format=1)
     items = box.watch(lambda state: state.items, 0.5)
-    next(items).extend([1, 2])  # This must not hide the change.
+    list.extend(next(items), [1, 2])  # This must not hide the change.
     box.proxy.put(1)
     box.proxy.put(2)
     box.upgrade()
@@ -232,7 +233,7 @@ def test_repr_of_an_error_has_its_message(kind):
 
 @pytest.mark.parametrize("cls", [Box, deque])
 def test_proxy_from_a_with_block_says_where_to_wait(cluster, cls):
-    with ReplicatedObject(cls, cluster.client(1)) as proxy:
+    with ReplicatedObject(cls, cluster.client(1), "box") as proxy:
         for name in ("wait_until", "awatch", "status", "acall", "proxy"):
             with pytest.raises(AttributeError, match=f"{name} belongs to the ReplicatedObject"):
                 getattr(proxy, name)

@@ -243,7 +243,15 @@ def eventual(execution: Execution) -> bool:
     for read in execution.reads:
         if read.invoked > marks[-1]:
             final.setdefault(read.key, {})[read.process] = read.result
-    return all(len(set(results.values())) == 1 for results in final.values())
+    written = {
+        o.key
+        for o in execution.history.operations
+        if o.f == "write" and o.outcome == "ok" and o.completed < marks[-1]
+    }
+    return all(
+        len(set(results.values())) == 1 and not (key in written and None in results.values())
+        for key, results in final.items()
+    )
 
 
 MODELS: dict[str, Callable[[Execution], bool]] = {

@@ -28,7 +28,9 @@ def check_valid_then_violated(model: str, seed: int, operations: int) -> None:
     store = STORES[model](seed, operations)
     expected = dict.fromkeys(weaker_than(model), Status.VALID)
     expected |= dict.fromkeys(STRONGER[model], Status.VIOLATION)
-    found = registers.check(store.history(), list(expected), Semantics(), Limits())
+    found = registers.check(
+        store.history(), list(expected), Semantics(), Limits(), must_converge=model == "eventual"
+    )
     assert {name: verdict.status for name, verdict in found.items()} == expected
 
     operations = sum(event.type == "invoke" for event in store.events)

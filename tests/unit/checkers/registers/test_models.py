@@ -20,12 +20,34 @@ def agree(seed: int) -> None:
     agree_on(random_history(seed, reuse=seed % 4 == 3, quiesce=seed % 5 == 4), seed)
 
 
+def shows_convergence(history: History) -> bool:
+    """Whether the final reads of each key agree on a write, and two processes made those of a written key."""
+    found = False
+    for key in history.all_keys():
+        writes = [o for o in history.operations if (o.f, o.key) == ("write", key) and o.outcome != "fail"]
+        ends = [place for place, _ in history.faults] or [o.completed or o.invoked for o in writes]
+        last = {
+            o.process: o.result
+            for o in history.operations
+            if (o.f, o.key, o.outcome) == ("read", key, "ok") and all(o.invoked > end for end in ends)
+        }
+        is_lost = None in last.values() and any(
+            o.outcome == "ok" and o.completed <= max(ends) for o in writes
+        )
+        if is_lost or len(set(last.values())) > 1:
+            return False
+        found |= len(last) > 1 and bool(writes)
+    return found
+
+
 def agree_on(history: History, seed: int) -> None:
     verdicts = registers.check(history, registers.MODELS, Semantics(), Limits())
     truth = {model: holds(history, model) for model in MODELS}
     truth |= {model: holds_in_real_time(history, model) for model in OPT_IN_MODELS}
     for model in registers.MODELS:
         expected = Status.VALID if truth[model] else Status.VIOLATION
+        if model == "eventual" and truth[model] and not shows_convergence(history):
+            expected = Status.UNTESTED
         assert verdicts[model].status is expected, (seed, model, verdicts[model].explanation)
     marked = bool(history.faults)
     for model, valid in truth.items():

@@ -106,23 +106,30 @@ def test_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> 
     assert Path(f"{sheet}.py").read_text() == idle
 
 
-def test_new_sheet_is_a_hidden_alias(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    for command in ("exercise", "sheet"):
-        assert comity("new", command, "1", "--out", str(tmp_path / command)) == 0
-    assert (tmp_path / "sheet/clocks.py").read_text() == (tmp_path / "exercise/clocks.py").read_text()
-    capfd.readouterr()
-    assert comity("new", "--help") == 0
-    shown = capfd.readouterr().out
-    assert "exercise" in shown
-    assert "sheet" not in shown
-
-
 @pytest.mark.slow
 def test_failure_report_is_short_and_deterministic(grade: Grader) -> None:
     arguments = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
     report = grade(*arguments)
     assert report == grade(*arguments)
     assert len(report["tasks"][0]["steps"]) <= 5
+
+
+USE_OF_MODULES = """
+import collections, copy, dataclasses, enum, functools, random, typing
+class Pair(typing.NamedTuple):
+    left: "int"
+@dataclasses.dataclass(slots=True, frozen=True)
+class Entry:
+    pair: Pair | None = None
+typing.get_type_hints(Pair), dataclasses.asdict(copy.deepcopy(Entry(Pair(1)))), enum.Enum("Role", "A")
+functools.singledispatch(len), collections.Counter("ab").most_common(1), random.Random("seed").random()
+raise ValueError("all of it ran")
+"""
+
+
+@pytest.mark.slow
+def test_allowed_modules_work_although_they_import_others_late(grade: Grader) -> None:
+    assert "all of it ran" in grade("checker", USE_OF_MODULES, "--task", "cas")["tasks"][0]["why"]
 
 
 @pytest.mark.slow_after_first

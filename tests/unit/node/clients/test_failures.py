@@ -224,8 +224,7 @@ def test_hot_keys_and_slow_commands_are_escaped_as_in_the_key_browser(
     [
         ({"key": r"a\x01b", "database": 0}, "a\x01*", True),
         ({"key": r"a\\x01b", "database": 0}, "a\x01*", False),
-        ({"key": r"a\x01b"}, "a\x01*", False),
-        ({"key": r"a\x01b"}, "a*", True),
+        ({"key": r"a\x01b"}, "a*", False),
         ({"key": "a…", "database": 0}, "a…*", False),
         ({"key": r"a\q", "database": 0}, "a*", False),
     ],

@@ -6,7 +6,6 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
-from comity.formats.versions import SUPPORTED, WITH_PARTIAL_RELAYS, Formats
 from comity.node import NodeLimits
 from comity.node.clients import manager, output_room
 from comity.node.dispatch import client_input, proxy_server
@@ -38,11 +37,11 @@ def small_thresholds(monkeypatch):
         monkeypatch.setattr(module, "READ_BYTES_PER_TURN", 4000)
 
 
-def filled(definition, formats=SUPPORTED):
+def filled(definition):
     """Return a cluster that has `VALUES` in a keyspace, and a node that proxies to it if any does."""
     bounds = NodeLimits(connection_output_bytes=10_000, waiting_bytes=60_000)
     limits = StoreLimits(replicated=ReplicatedLimits(made_per_entry=8000))
-    cluster = Cluster(3, bounds=bounds, formats=formats, limits=limits)
+    cluster = Cluster(3, bounds=bounds, limits=limits)
     cluster.elect()
     assert cluster.call(1, ("KEYSPACE", "CREATE", "k", *definition.split()), within_ms=3000) == b"+OK\r\n"
     cluster.run(1000)
@@ -76,13 +75,6 @@ def test_proxied_or_sharded_pipeline_runs_once_and_in_order(definition, name):
     cluster, node = filled(definition)
     commands, expected = PIPELINES[name]
     assert replies_to(cluster, node, commands) == expected
-
-
-def test_proxied_pipeline_is_not_cut_short_before_the_upgrade_is_finalized():
-    cluster, node = filled("REPLICAS 1", Formats(SUPPORTED.oldest, WITH_PARTIAL_RELAYS - 1))
-    replies = replies_to(cluster, node, GETS * 3)
-    assert replies[:9] == VALUES[:9]
-    assert "too large to proxy" in str(replies[-1])
 
 
 @pytest.mark.slow_after_first

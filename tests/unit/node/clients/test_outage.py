@@ -11,7 +11,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node.clients.waits import IN_LINE
 from comity.node.runtime.config import NodeLimits
 from comity.units import SECOND_NS
-from comity.version import ASK_FOR_ERRORS
+from comity.version import ALLOW_ANY_ORDER, ASK_FOR_ERRORS
 
 QUEUED = b"QUEUED"
 INCR = "return redis.call('INCR', KEYS[1])"
@@ -186,11 +186,25 @@ def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ending", ["recovery", "departure", "limit"])
-def test_pipeline_waits_for_its_only_unavailable_shard(ending):
+def test_pipeline_keeps_its_order_through_the_outage_of_one_shard():
     cluster = waiting_cluster("CONFIG SET comity-balance no", "KEYSPACE CREATE k REPLICAS 1")
     (node,) = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].nodes
     client = Client(cluster, node)
+    isolate_all(cluster, 0)
+    client.send("INCR a", "INCR k:a", "GET a", "INCR a", "INCR k:a")
+    cluster.run(3000)
+    assert Client(cluster, node)("GET k:a") is None
+    cluster.cut.clear()
+    assert client.receive(5) == [1, 1, b"1", 2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["recovery", "departure", "limit"])
+def test_pipeline_in_any_order_waits_for_its_only_unavailable_shard(ending):
+    cluster = waiting_cluster("CONFIG SET comity-balance no", "KEYSPACE CREATE k REPLICAS 1")
+    (node,) = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].nodes
+    client = Client(cluster, node)
+    assert client(ALLOW_ANY_ORDER) == OK
     isolate_all(cluster, 3000)
     client.send("INCR a", "INCR k:a", "GET a", "INCR a", "INCR k:a")
     cluster.run(LIMIT_MS + 500 if ending == "limit" else 3000)
@@ -418,3 +432,28 @@ def test_cut_off_sentinel_with_users_answers_at_once_so_that_clients_ask_the_nex
         ("SENTINEL SENTINELS mymaster", b"s_down"),
     ]:
         assert reply in cluster.call(1, tuple(command.split()), within_ms=100)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heals", [True, False])
+def test_publishers_wait_through_an_outage_unless_they_ask_for_errors(heals):
+    cluster = waiting_cluster()
+    early, late, exempt = (Client(cluster) for _ in range(3))
+    assert exempt("CLIENT SETINFO COMITY-OUTAGE error") == OK
+    isolate_all(cluster, 0)
+    for peer in (2, 3):
+        cluster.hosts[1].peers.link_down(peer, refused=False)
+    cluster.run(600)
+    early.send("PUBLISH news 1")
+    exempt.send("PUBLISH news 2")
+    cluster.run(3000)
+    late.send("PUBLISH news 3")
+    exempt.send("PUBLISH news 4")
+    assert [each.split()[0] for each in exempt.receive(0)] == ["INDETERMINATE", "CLUSTERDOWN"]
+    cluster.run(3000 if heals else LIMIT_MS + 1000)
+    cluster.cut.clear()
+    for peer in (2, 3):
+        cluster.hosts[1].peers.link_up(peer)
+    cluster.run(500)
+    for client in (early, late):
+        assert (client.receive(0), is_closed(client)) == (([0], False) if heals else ([], True))

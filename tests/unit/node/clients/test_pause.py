@@ -5,7 +5,11 @@ from __future__ import annotations
 from hashlib import sha1
 
 import pytest
+from tests.support.distant_cluster import DistantCluster
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
+from tests.support.shared_processes import SharedProcesses
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +90,7 @@ def test_paused_replica_holds_up_the_commands_that_a_gateway_proxies(options):
     cluster = started(2)
     cluster.run(1500)
     admin, client = Client(cluster, 2), Client(cluster)
-    assert admin(f"KEYSPACE CREATE k REPLICAS 1 NODES 2 {options}") == OK
+    assert admin(f"KEYSPACE CREATE k REPLICAS 1 NODES 2 {options}") == admin("COMITY.SCOPE NODE") == OK
     cluster.run(1500)
     reads = ["MGET k:a k:b k:c", "MULTI", "GET k:b", "TTL k:c", ["EVAL", READER, 1, "k:a"], "EXEC"]
     for commands in (
@@ -123,3 +127,92 @@ def test_malformed_commands_fail_during_a_pause():
     assert client("CLIENT PAUSE 60000 WRITE") == OK
     for command in ("SET k", "EVAL", "FUNCTION", "EXEC", "COMITY.AT eventual FCALL", "UNKNOWN"):
         assert client(command).startswith("ERR")
+
+
+@pytest.mark.parametrize("options", ["", "SHARDS 4", "REPLICAS 1", "REPLICATION gossip"])
+def test_pause_holds_up_the_writers_of_every_node_and_ends_at_any(options):
+    cluster = settled_cluster(Cluster(3))
+    admin, writers = Client(cluster), [Client(cluster, node) for node in cluster.hosts]
+    assert admin(f"KEYSPACE CREATE k {options}") == OK
+    assert admin("CLIENT PAUSE 60000 WRITE") == OK
+    assert [each.pipeline("INCR k:n", within_ms=100) for each in writers] == [[], [], []]
+    assert Client(cluster, 3)("GET k:n") is None
+    assert Client(cluster, 2)("CLIENT UNPAUSE") == OK
+    assert all(each.receive() for each in writers)
+    assert admin("GET k:n") == b"3"
+
+
+@pytest.mark.parametrize("write", ["MSET k:a 1", "MSET k:a 1 other 1"])
+def test_pause_returns_only_after_the_writes_in_progress(write):
+    cluster = settled_cluster(Cluster(3))
+    admin, writer = Client(cluster), Client(cluster, 2)
+    assert admin("KEYSPACE CREATE k REPLICAS 2 NODES 2,3") == OK
+    cluster.cut = {(2, 3), (3, 2)}
+    assert writer.pipeline(write, within_ms=10) == []
+    assert admin.pipeline("CLIENT PAUSE 60000 WRITE", within_ms=100) == []
+    cluster.cut.clear()
+    assert admin.receive() == [OK]
+    assert cluster.received(2, writer.connection) == b"+OK\r\n"
+
+
+@pytest.mark.parametrize("pop", ["BLMOVE k:q j:d LEFT LEFT 0", "BLPOP j:none k:q 0"])
+def test_blocking_command_in_progress_takes_nothing_during_a_pause(pop):
+    cluster = settled_cluster(DistantCluster(3))
+    admin, worker, reader = Client(cluster), Client(cluster, 2), Client(cluster, 3)
+    for keyspace in ("k REPLICAS 1 NODES 3", "j REPLICAS 1 NODES 1"):
+        assert admin(f"KEYSPACE CREATE {keyspace}") == OK
+    cluster.run(1000)
+    for head_start in range(1, 7):
+        assert admin("RPUSH k:q job") == 1
+        cluster.delays_frames = True
+        worker.send(pop)
+        for _ in range(head_start):
+            cluster.hop()
+        admin.send("CLIENT PAUSE 60000 WRITE")
+        while not (reply := cluster.received(1, admin.connection)):
+            cluster.hop()
+        reader.send("COMITY.AT eventual LLEN k:q")
+        cluster.delays_frames = False
+        cluster.hop()
+        cluster.run(6000 if head_start == 1 else 200)  # Once beyond the request deadline.
+        assert (reply, reader.receive()) == (b"+OK\r\n", [admin("LLEN k:q")]), head_start
+        assert admin("CLIENT UNPAUSE") == OK
+        assert worker.receive() in ([b"job"], [[b"k:q", b"job"]]), head_start
+
+
+def test_node_that_restarts_during_a_pause_is_paused_too():
+    cluster = settled_cluster(Cluster(3))
+    assert Client(cluster)("CLIENT PAUSE 8000 WRITE") == OK
+    cluster.kill(3)
+    cluster.start(3)
+    cluster.run(4000)
+    writer = Client(cluster, 3)
+    assert writer.pipeline("INCR n", within_ms=3000) == []
+    assert writer.receive() == [1]
+
+
+def test_pause_is_rejected_with_a_member_down_unless_it_is_for_one_node():
+    cluster = settled_cluster(Cluster(3))
+    cluster.kill(3)
+    cluster.run(4000)
+    admin, writer = Client(cluster), Client(cluster)
+    assert admin("CLIENT PAUSE 60000 WRITE").startswith("ERR CLIENT PAUSE needs every member, but node 3")
+    assert writer("INCR n") == 1
+    assert admin.pipeline("COMITY.SCOPE NODE", "CLIENT PAUSE 60000 WRITE") == [OK, OK]
+    assert (writer.pipeline("INCR n", within_ms=100), Client(cluster, 2)("INCR n")) == ([], 2)
+    assert (admin("CLIENT UNPAUSE"), writer.receive()) == (OK, [3])
+
+
+def test_member_that_does_not_answer_leaves_the_outcome_unknown():
+    cluster = settled_cluster(Cluster(3))
+    cluster.cut = {(1, 3), (3, 1)}
+    admin = Client(cluster)
+    for command in ("CLIENT PAUSE 60000 WRITE", "CLIENT UNPAUSE"):
+        assert admin(command).startswith("INDETERMINATE no answer from node 3")
+
+
+def test_disposable_process_pauses_only_itself_and_only_if_asked_to():
+    (process,) = SharedProcesses().start()
+    assert "cannot reach a backend's other processes" in str(process.ask("CLIENT", "PAUSE", 10))
+    process.client(("COMITY.SCOPE", "NODE"), ("CLIENT", "PAUSE", 60_000))
+    assert b"paused_actions:all" in process.ask("INFO", "clients")

@@ -8,12 +8,11 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.requests import RequestParser
 from comity.formats.skipped_requests import SkippedRequest
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
+from comity.formats.versions import Formats
 from comity.node import NodeLimits
 from comity.node.clients import connection as connection_module
 from comity.node.groups.log import batching, proposer
 from comity.node.runtime.errors import OVERLOADED
-from comity.node.runtime.messages import core as messages
 from comity.node.txn.route.multi import QUEUED_PER_TURN
 
 OK, PONG = b"+OK\r\n", b"+PONG\r\n"
@@ -83,6 +82,24 @@ def test_malformed_header_in_skipped_request_is_a_protocol_error():
     (skipped,) = parser.feed(b"*11\r\n$1\r\na\r\nGET k\r\n")
     assert isinstance(skipped, SkippedRequest)
     assert "invalid bulk length" in str(parser.error)
+
+
+@pytest.mark.parametrize(
+    ("version", "offset", "limit"),
+    [
+        (17, 2**32 - 1, b"; proto-max-bulk-len allows 838860800 bits"),
+        (17, 2**32, b""),  # Redis rejects it too.
+        (17, -1, b""),
+        (16, 2**32 - 1, b""),
+    ],
+)
+def test_bit_offset_that_a_higher_limit_would_allow_is_rejected_with_the_limit(version, offset, limit):
+    cluster = Cluster(1, formats=Formats(16, version))
+    cluster.elect()
+    cluster.run(1000)
+    reads = () if limit else (("GETBIT", "b", offset), ("BITFIELD", "b", "GET", "u1", offset))
+    for words in (("SETBIT", "b", offset, 1), ("BITFIELD", "b", "SET", "u1", offset, 1), *reads):
+        assert cluster.call(1, words) == b"-ERR bit offset is not an integer or out of range%b\r\n" % limit
 
 
 def test_value_limit_applies_to_open_connections_and_to_strings_that_grow(cluster):
@@ -289,19 +306,3 @@ def test_large_replies_are_sent_in_order_without_being_joined(cluster, monkeypat
     ping, echo, large = ("PING",), ("ECHO", text), b"$100\r\n%b\r\n" % text
     feed(cluster, 1, client, b"".join(map(encode, [ping, ping, echo, echo, ping])))
     assert sent == [PONG * 2, large, large, PONG]
-
-
-@pytest.mark.slow
-def test_cluster_before_format_9_sends_no_notice_and_keeps_the_old_limits():
-    cluster = Cluster(3, formats=Formats(WITH_ENTRY_FORMATS, WITH_ENTRY_FORMATS))
-    cluster.elect()
-    assert cluster.hosts[1].context.format < WITH_DATABASES
-    kinds = []
-    cluster.turned = lambda _, turn: kinds.extend(kind for _, frame in turn.frames for _, kind, _ in frame)
-    begin_large_request(cluster, 1)
-    assert b"finalize" in cluster.call(1, ("CONFIG", "SET", "proto-max-bulk-len", "1mb"))
-    assert b"checksum are wrong" in cluster.call(
-        1, ("RESTORE", "k", 0, b"\0\x80\0\x90\0\0" + bytes(9 * MEBIBYTE + 10))
-    )
-    assert kinds
-    assert messages.KIND_LARGE_REQUEST not in kinds

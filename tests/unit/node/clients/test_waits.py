@@ -53,6 +53,11 @@ class Scene:
         self.client.send("BLPOP jobs 0")
         return lambda: self.admin("RPUSH jobs job")
 
+    def after_freeze(self):
+        self.clients.waits.begin(self.connection, waits.AFTER_FREEZE)
+        self.client.send("SET k v")
+        return lambda: self.clients.waits.end(self.connection, waits.AFTER_FREEZE)
+
     def slow_disk(self):
         synced, write = self.host.fast_path.on_wal_written, []
         self.patch.setattr(type(self.host.fast_path), "on_wal_written", lambda _, at: write.append(at))
@@ -71,9 +76,9 @@ class Scene:
         return lambda: router.tables[0].set_owners({}, router.default, True, ())
 
     def held_output(self):
-        self.clients.held_output.hold_later(self.connection)
+        hold = self.clients.held_output.hold_later(self.connection)
         self.client.send("PING")
-        return lambda: self.clients.held_output.release_oldest(self.connection)
+        return lambda: self.clients.held_output.release(hold)
 
     def behind_held_output(self):
         self.clients.held_output.hold_all(self.connection)
@@ -142,6 +147,7 @@ WAYS = {
     "input_room": (waits.INPUT_ROOM, [OK]),
     "rate_limit": (waits.RATE_LIMIT, [OK]),
     "slow_reader": (waits.SLOW_READER, [OK]),
+    "after_freeze": (waits.AFTER_FREEZE, [OK]),
 }
 """For each method of `Scene`: its reason, or 0 for an outstanding command, and the replies after the wait."""
 

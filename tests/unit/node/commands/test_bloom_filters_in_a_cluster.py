@@ -7,8 +7,6 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_BLOOM_FILTERS, Formats
-
 WORKING = ("raft", "chain", "primary-backup", "paxos")
 ITEMS = " ".join(f"item-{number}" for number in range(40))
 
@@ -124,21 +122,3 @@ def test_acl_category_selects_the_commands():
     assert client("ACL SETUSER u on nopass ~* +@bloom -bf.reserve") == OK
     assert user.pipeline("AUTH u x", "BF.ADD k a", "BF.EXISTS k a") == [OK, 1, 1]
     assert [reply[:6] for reply in user.pipeline("BF.RESERVE j 0.1 1", "GET k")] == ["NOPERM"] * 2
-
-
-def test_filters_wait_for_the_upgrade_to_be_finalized():
-    cluster = started(3, formats=Formats(FIRST, WITH_BLOOM_FILTERS - 1))
-    cluster.run(1000)
-    cluster.formats = SUPPORTED
-    for node in (1, 2, 3):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    cluster.run(1500)
-    client = Client(cluster)
-    texts = ("BF.ADD k a", "EVAL return(redis.call('BF.ADD','j','a')) 0", "ACL SETUSER u +@bloom +bf.add")
-    for text in texts:
-        assert "upgrade finalize" in client(text)
-    assert client("COMITY.FINALIZE") == SUPPORTED.newest
-    cluster.run(1500)
-    assert [client(text) for text in texts] == [1, 1, OK]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +10,8 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import ReplyParser
 
-from comity.placement import slot_of
+from comity.placement import SLOTS, slot_of
+from comity.replica import TransferLeadership
 
 OK = b"+OK\r\n"
 Args = tuple[bytes | str | int, ...]
@@ -397,3 +399,28 @@ def test_library_loaded_at_one_primary_is_protected_from_other_code_and_other_po
     assert Client(cluster, 3)("FUNCTION", "DELETE", "shared") == b"OK"
     assert cluster.call(2, ("FUNCTION", "DELETE", "shared")) == b"-ERR Library not found\r\n"
     assert [Client(cluster, node)("FUNCTION", "FLUSH") for node in (1, 2, 3)] == [b"OK"] * 3
+
+
+@pytest.mark.slow
+def test_client_that_resends_is_sent_to_the_leader_and_still_knows_every_node() -> None:
+    """The client would repeat the writes that a follower has forwarded before it froze."""
+    cluster = Cluster(3, clustered=True)
+    cluster.elect()
+    cluster.run(1500)
+    clients = {node: Client(cluster, node) for node in (1, 2, 3)}
+    for client in clients.values():
+        client("CLIENT", "SETINFO", "LIB-NAME", "jedis")
+    keys = [f"k{number}" for number in range(12)]
+    for leader in (2, 3):
+        cluster.hosts[cluster.elect()].administer("default", TransferLeadership(leader), lambda _: None)
+        cluster.run(500)
+        for node, client in clients.items():
+            owned = Counter[bytes]()
+            for first, last, (host, *_) in client("CLUSTER", "SLOTS"):
+                owned[host] += last + 1 - first
+            assert owned == {b"host%d" % each: SLOTS - 2 if each == leader else 1 for each in clients}
+            redirects = [f"MOVED {slot_of(key.encode())} host{leader}:7" for key in keys]
+            replies = client.all(*[("SET", key, 1) for key in keys])
+            assert replies == ([b"OK"] * len(keys) if node == leader else redirects)
+        assert sum(client("DBSIZE") for client in clients.values()) == len(keys)
+    assert {owner(cluster, key) for key in keys} == {1, 2, 3}

@@ -6,8 +6,8 @@ import pytest
 from tests.support.info import info, replies
 from tests.support.memory_client import started
 
-from comity.formats.versions import WITH_DATABASES
 from comity.store.commands.keys import dbsize
+from comity.store.old_formats import WITH_HIDDEN_PROBE_KEYS
 from comity.store.state.probe_keys import SUFFIX, is_probe_key, make_probe_key
 
 GREETING = ("HELLO", "2", "SETNAME", "comity-probe")
@@ -48,7 +48,9 @@ def test_scripts_and_transactions_do_not_count_probe_keys(cluster):
     assert replies(cluster, 1, ("MULTI",), ("DBSIZE",), ("KEYS", "*"), ("EXEC",))[-1] == [0, []]
 
 
-@pytest.mark.parametrize(("version", "reply"), [(WITH_DATABASES - 1, b":1\r\n"), (WITH_DATABASES, b":0\r\n")])
+@pytest.mark.parametrize(
+    ("version", "reply"), [(WITH_HIDDEN_PROBE_KEYS - 1, b":1\r\n"), (WITH_HIDDEN_PROBE_KEYS, b":0\r\n")]
+)
 def test_stored_reply_of_client_once_counts_probe_keys_only_in_older_formats(cluster, version, reply):
     replies(cluster, 1, ("SET", PROBE_KEY, "1", "EX", 600))
     context = cluster.hosts[1].default.machine.context

@@ -9,7 +9,6 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_JSON, Formats
 from comity.store.types.json import DATA_TYPE, documents, stored
 
 WORKING = ("raft", "chain", "primary-backup", "paxos")
@@ -191,24 +190,6 @@ def test_document_that_changes_during_a_migration_keeps_every_change(change):
     assert placement(client) != before
     assert json.loads(client("JSON.GET moving:k")) == {**json.loads(LARGE), "n": 40}
     assert client("JSON.DEBUG MEMORY moving:k") == len(LARGE) + 1
-
-
-def test_documents_wait_for_the_upgrade_to_be_finalized():
-    cluster = started(3, formats=Formats(FIRST, WITH_JSON - 1))
-    cluster.run(1000)
-    cluster.formats = SUPPORTED
-    for node in (1, 2, 3):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    cluster.run(1500)
-    client = Client(cluster)
-    texts = ("JSON.SET k $ 1", "EVAL return(redis.call('JSON.SET','j','$',1)) 0", "ACL SETUSER u +json.get")
-    for text in (*texts, "ACL SETUSER v +@json"):
-        assert "upgrade finalize" in client(text)
-    assert client("COMITY.FINALIZE") == SUPPORTED.newest
-    cluster.run(1500)
-    assert [client(text) for text in texts] == [OK] * 3
 
 
 def test_only_the_clients_node_parses_a_whole_document(client, monkeypatch):

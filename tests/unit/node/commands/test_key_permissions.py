@@ -10,10 +10,11 @@ from comity.store.command_table import TABLE
 SHOW_VALUES = {"SIBLINGS": "k:a", "AT": "eventual GET k:a", "CHANGES": "k 0", "BACKUP": "x", "DIGEST": "k"}
 SHOW_METADATA = {"RANGE": "k:a k:z", "LASTID": "k:a"}
 AUTHORIZED_BY_CHARTER = {"SIGNED", "CHARTER"}
-ONLY_WRITE = ("RESTORE",)
+ONLY_WRITE = ("RESTORE", "LEASE")
 WITHOUT_KEYS = {
     *("CLUSTER", "CONSISTENCY", "DESTRUCTIVE", "EVENTS", "FINALIZE", "PIN", "QUORUM", "RESETCLOCK", "ROUTES"),
-    *("SCOPE", "SCRUB", "SESSION", "SPANS", "STATUS", "TOKEN", "TRACE", "VERDICT", "WRITES"),
+    *("IDENTIFY", "SCOPE", "SCRUB", "SESSION", "SPANS", "STATUS", "TOKEN", "TRACE", "VERDICT", "WRITES"),
+    "CLUSTERID",
 }
 
 

@@ -36,10 +36,10 @@ def cluster() -> Cluster:
         ([("CONFIG", "GET")], [b"-ERR wrong number of arguments for 'config|get' command\r\n"]),
         (
             [(b"f\xc3\xa4\xff", b"\xe4")],
-            [b"-ERR unknown command 'f\xc3\xa4\xff', with args beginning with: '\xe4' \r\n"],
+            [b"-ERR unknown command 'f\xc3\xa4\xff', with args beginning with: \r\n"],
         ),
         ([("CLIENT", b"\xe4\xff")], [b"-ERR unknown subcommand '\xe4\xff'. Try CLIENT HELP.\r\n"]),
-        ([("HELLO", 2, b"\xe4\xff")], [b"-ERR Syntax error in HELLO option '\xe4\xff'\r\n"]),
+        ([("HELLO", 2, b"\xe4\xff")], [b"-ERR Syntax error in HELLO option '(redacted)'\r\n"]),
         (
             [("MULTI",), ("COMMAND", "GETKEYS", "GET", "a"), ("CLIENT", "GETNAME"), ("EXEC",)],
             [b"+OK\r\n", b"+QUEUED\r\n", b"+QUEUED\r\n", b"*2\r\n*1\r\n$1\r\na\r\n$-1\r\n"],

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.slow_coordinator import delay
 
+from comity.protocols.two_phase import Step
 from comity.store.commands import session_export
 
 
@@ -29,6 +31,54 @@ def test_retry_after_a_swap_gets_the_first_reply(other, definition, monkeypatch)
     assert sorted(clients[other]("KEYS *")) == [b"a1", b"b1", b"c1", b"t1"]
     assert clients[1]("DBSIZE") == 4
     assert clients[1]("CLIENT ONCE c1-a 2 INCRBY new 5") == 5
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["CLIENT ONCE c 1 MSET a 1 b 1"],
+        ["CLIENT ONCE c 1 MSETNX a 1 b 1"],
+        ["MULTI", "INCR a", "INCR b", "CLIENT ONCE c 1 EXEC"],
+    ],
+    ids=["MSET", "MSETNX", "EXEC"],
+)
+def test_swap_waits_for_the_reply_of_a_request_that_is_only_prepared(commands):
+    cluster = started()
+    assert Client(cluster)("KEYSPACE CREATE :db2 PARTITION hash SHARDS 2") == OK
+    client, operator = Client(cluster, 2, 2), Client(cluster, 3, 1)
+    assert operator("SET other 1") == OK
+    resume = delay(cluster.hosts[2].coordinator, lambda request: request.step is Step.DECIDE)
+    first = client.pipeline(*commands)
+    assert any(each.machine.context.txns.votes for each in cluster.hosts[2].router.log_replicas())
+    operator.send("SWAPDB 1 2")
+    cluster.run(100)
+    resume()
+    cluster.turn(2)
+    assert operator.receive() == [OK]
+    assert client.pipeline(*commands) == first
+    assert (client("KEYS *"), operator("MGET a b")) == ([b"other"], [b"1", b"1"])
+
+
+@pytest.mark.slow
+def test_swap_is_not_starved_by_clients_that_always_have_a_request_prepared():
+    cluster = started()
+    assert Client(cluster)("KEYSPACE CREATE :db2 PARTITION hash SHARDS 2") == OK
+    writers, operator = [Client(cluster, 2, 2) for _ in range(3)], Client(cluster, 3, 1)
+    assert operator("SET other 1") == OK
+    replies, rounds = [], 0
+    while not replies:
+        resume = delay(cluster.hosts[2].coordinator, lambda request: request.step is Step.DECIDE)
+        rounds += 1
+        for at, writer in enumerate(writers):
+            writer.send(f"CLIENT ONCE c{at} {rounds} MSET {{a}}{at} 1 {{b}}{at} 1")
+        cluster.run(20)
+        if rounds == 1:
+            assert any(each.machine.context.txns.votes for each in cluster.hosts[2].router.log_replicas())
+            operator.send("SWAPDB 1 2")
+        replies = operator.receive(within_ms=20)
+        resume()
+        cluster.turn(2)
+    assert replies == [OK]
 
 
 @pytest.mark.slow

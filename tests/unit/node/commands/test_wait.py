@@ -8,7 +8,6 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.waiting_clients import ASYNC, Client, cluster_with, outsider, replicas, separate
 
-from comity.formats.versions import Formats
 from comity.node import Turn
 from comity.node.runtime.messages import core as messages
 
@@ -66,23 +65,33 @@ def test_gossip_write_is_awaited_until_it_has_spread() -> None:
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize("mode", ["raft", "paxos", "quorum"])
-def test_write_that_is_on_a_majority_does_not_wait_for_a_dead_replica(mode: str) -> None:
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
+def test_dead_replica_is_awaited_until_the_timeout_or_its_return(mode: str) -> None:
     cluster = cluster_with(mode)
     cluster.kill(3)
-    cluster.run(2000)
-    assert (
-        Client(cluster, 1)("SET fast:k 1", "WAIT 2 0", "WAITAOF 1 2 0") == b"+OK\r\n:1\r\n*2\r\n:1\r\n:1\r\n"
-    )
+    cluster.run(5000)
+    client = Client(cluster, 1)
+    assert client("SET fast:k 1", "WAIT 1 0", "WAITAOF 1 2 1500", run_ms=1400) == b"+OK\r\n:1\r\n"
+    assert client("WAIT 2 0", run_ms=6000) == b"*2\r\n:1\r\n:1\r\n"
+    cluster.start(3)
+    assert client(run_ms=5000) == b":2\r\n"
 
 
-def test_write_that_is_on_a_majority_waits_briefly_for_a_silent_replica() -> None:
+def test_silent_replica_is_awaited() -> None:
     cluster = settled_cluster(Cluster(3))
     leader = cluster.elect()
     separate(cluster, leader % 3 + 1, (1, 2, 3))
     client = Client(cluster, leader)
-    assert client("SET k 1", "WAIT 1 0", "WAIT 2 0") == b"+OK\r\n:1\r\n"
-    assert client(run_ms=600) == b":1\r\n"
+    assert client("SET k 1", "WAIT 1 0", "WAIT 2 0", run_ms=700) == b"+OK\r\n:1\r\n"
+    cluster.cut.clear()
+    assert client(run_ms=1500) == b":2\r\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["paxos", "quorum"])
+def test_majority_that_cannot_be_counted_further_rejects_a_higher_number(mode: str) -> None:
+    reply = Client(cluster_with(mode), 1)("SET fast:k 1", "WAIT 1 0", "WAIT 2 0")
+    assert reply.startswith(b"+OK\r\n:1\r\n-ERR keyspace 'fast' (%b) cannot count" % mode.encode())
 
 
 def test_quorum_below_a_majority_rejects_what_it_cannot_count() -> None:
@@ -101,7 +110,7 @@ def test_count_is_the_lowest_of_the_groups_that_this_connection_wrote_to() -> No
     for node in cluster.hosts:
         for write in ("SET one:a 1", "MSET a 1 one:a 1", "EVAL redis.call('SET',KEYS[2],1) 2 a one:a"):
             writer = Client(cluster, node)
-            assert writer(write, "SELECT 1", "SET a 1", "WAIT 1 0", run_ms=1000).endswith(b"+OK\r\n:0\r\n")
+            assert writer(write, "SELECT 1", "SET a 1", "WAIT 1 50", run_ms=1000).endswith(b"+OK\r\n:0\r\n")
         reader = Client(cluster, node)
         assert reader("EXISTS one:a", "SELECT 1", "SET a 1", "WAIT 2 0").endswith(b"+OK\r\n:2\r\n")
 
@@ -141,7 +150,7 @@ def test_writes_are_followed_to_the_group_that_they_migrated_to(name: str, chang
     client = Client(cluster, 1)
     assert client(f"SET {name}:k 1") == b"+OK\r\n"
     assert Client(cluster, 2)(f"KEYSPACE ALTER {name} {change} REPLICAS 2", run_ms=4000) == b"+OK\r\n"
-    assert client("WAIT 2 0") == b":1\r\n"
+    assert client("WAIT 2 20") == b":1\r\n"
 
 
 def fail_over(cluster: Cluster) -> None:
@@ -234,40 +243,12 @@ def test_asynchronous_wait_ends_like_any_blocking_command() -> None:
     assert not host.waits.waits
 
 
-class MixedCluster(Cluster):
-    """A cluster whose `old` nodes read format 9, and neither get queries nor report their writes."""
-
-    old: tuple[int, ...] = ()
-
-    def turned(self, node: int, turn: Turn) -> None:
-        for peer, envelopes in turn.frames:
-            for position, (number, kind, body) in enumerate(envelopes):
-                assert kind != messages.KIND_COPIES_QUERY or peer not in self.old
-                if kind == messages.KIND_RELAYED and node in self.old:
-                    new = messages.decode(messages.Relayed, body)
-                    old = (new.incarnation, new.request, new.replies, new.token)
-                    envelopes[position] = (number, kind, messages.encode(old))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("mode", "proxied_reply"), [("raft", b":1\r\n"), (ASYNC, b":0\r\n")])
-def test_replicas_of_the_last_release_are_not_queried_or_awaited(mode: str, proxied_reply: bytes) -> None:
-    cluster = MixedCluster(4, formats=Formats(1, 9))
-    cluster.elect()
-    cluster.run(3000)
-    cluster_with(mode, cluster=cluster)
-    cluster.old = replicas(cluster)
-    assert Client(cluster, outsider(cluster))("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n" + proxied_reply
-    leader = cluster.hosts[cluster.old[0]].router.by_name[b"fast"].leader
-    assert Client(cluster, leader)("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
-
-
 def test_byzantine_keyspace_counts_its_replicas() -> None:
     cluster = ByzantineCluster(open_=True)
     cluster.run(3000)
     assert Client(cluster, 1)("SET vault:k 1", "WAIT 3 0") == b"+OK\r\n:3\r\n"
     cluster.kill(4)
-    assert Client(cluster, 1)("SET vault:k 2", "WAIT 3 0", run_ms=300) == b"+OK\r\n:2\r\n"
+    assert Client(cluster, 1)("SET vault:k 2", "WAIT 3 100", run_ms=300) == b"+OK\r\n:2\r\n"
 
 
 @pytest.mark.parametrize(

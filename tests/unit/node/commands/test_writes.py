@@ -13,13 +13,14 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.replies import parse_replies
 
 from comity.backup.bootstrap import restored_catalogue
-from comity.formats.versions import SUPPORTED, Formats
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces import write_state
 from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
 from comity.node.groups.internal_requests import new_session
 from comity.node.txn.commit.wait_queue import TxnWaitQueue
 from comity.replica import AddMember, Member
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.engines.memory import MemoryEngine
 
 BLOCK, LIFT = "COMITY.WRITES BLOCK", "COMITY.WRITES LIFT"
@@ -219,7 +220,7 @@ def start_behind(cluster, node, last_index):
 
 @pytest.mark.parametrize("history", ["restart", "older format", "unknown command", "proxied command"])
 def test_joining_node_that_has_applied_part_of_the_log_passes_on_no_write(history):
-    cluster = GrowingCluster(1, formats=Formats(1, 9) if history == "older format" else SUPPORTED)
+    cluster = GrowingCluster(1, formats=PREVIOUS_FORMATS if history == "older format" else SUPPORTED)
     cluster.elect()
     assert Client(cluster)("SET early 1") == OK
     last_index = cluster.hosts[1].router.default.machine.applied
@@ -311,12 +312,6 @@ def test_block_rejects_signed_writes_to_a_byzantine_keyspace():
     assert admin(BLOCK) == OK
     assert admin(cluster.session(b"other").order([[b"SET", b"vault:k", b"2"]])) == BLOCKED
     assert cluster.order("GET vault:k") == b"$1\r\n1\r\n"
-
-
-def test_block_needs_format_10():
-    client = Client(started(formats=Formats(1, 9)))
-    assert "upgrade finalize" in client(BLOCK)
-    assert client("SET k 1") == OK
 
 
 def test_standby_accepts_only_its_follower_until_it_is_promoted():

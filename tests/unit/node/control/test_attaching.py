@@ -3,19 +3,21 @@
 import json
 from contextlib import suppress
 from copy import deepcopy
-from itertools import combinations
+from itertools import combinations, product
+from unittest import mock
 
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
-from comity.formats.versions import SUPPORTED, Formats
+from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES, Formats
 from comity.keyspaces.backends import takeover
 from comity.keyspaces.backends.choice import Request, choose
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import join_shared
 from comity.keyspaces.catalogue import KeyspaceError
+from comity.keyspaces.spared import MARKS
 from comity.placement import slot_of
 from comity.protocols.engine.contract import (
     DESCRIPTION,
@@ -26,6 +28,7 @@ from comity.protocols.engine.contract import (
     Unavailable,
     place_of,
 )
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.simulator.runtime.external_backend import URL, SimulatedEngine, execute_call
 from comity.store.engines.memory import MemoryEngine
 
@@ -61,6 +64,15 @@ def filled(backend, shards=1, **options):
     cluster = Owner(backend, **options)
     cluster.migrate(f"CREATE far {ENGINE} SHARDS {shards}")
     cluster.pipe(*(f"SET {key} 1" for key in KEYS))
+    return cluster
+
+
+def undescribed(backend, shards=1):
+    """Return a cluster whose rows have no descriptions, like those from before format 13."""
+    cluster = filled(backend, shards)
+    cluster.run(200)
+    for rows in backend.rows.values():
+        del rows[DESCRIPTION]
     return cluster
 
 
@@ -200,10 +212,18 @@ def test_database_is_found_by_its_number_after_swapdb(backend):
     assert [(each.state, each.has_keys) for each in survey(backend)] == [("live", False)]
 
 
-def test_released_rows_are_picked_by_id_or_described_at_finalize(backend):
-    old = filled(backend, 2, formats=Formats(1, 12))
+def test_groups_that_were_stored_without_origins_are_described_at_finalize(backend):
+    with mock.patch("comity.keyspaces.catalogue.with_origins", lambda catalogue: catalogue):
+        old = filled(backend, 2, formats=PREVIOUS_FORMATS)
+    assert [each.state for each in survey(backend)] == ["undescribed"] * 2
+    old.finalize()
+    old.run(100)
+    assert [(each.state, len(each.shards)) for each in survey(backend)] == [("live", 2)]
+
+
+def test_released_rows_are_picked_by_id(backend):
+    old = undescribed(backend, 2)
     old.pipe(*(f"SET far:more{number} 1" for number in range(80)))
-    assert b"upgrade finalize" in old.ask(ATTACH)
     first, second = [each.id for each in survey(backend) if each.state == "undescribed"]
     for ids in (f"{first},{second}", f"{second},{first}"):
         new = Owner(deepcopy(backend), 1)
@@ -211,9 +231,6 @@ def test_released_rows_are_picked_by_id_or_described_at_finalize(backend):
         assert b"do not add up" in new.ask(f"{ATTACH} ID {first}")
         assert new.ask(f"{ATTACH} ID {ids}") == OK
         assert new.has_keys()
-    old.finalize()
-    old.run(100)
-    assert [(each.state, len(each.shards)) for each in survey(backend)] == [("live", 2)]
 
 
 @pytest.mark.parametrize("method", ["fence", "write"])
@@ -310,7 +327,7 @@ def test_empty_rows_are_not_erased_if_another_cluster_attaches_them_meanwhile(ba
 
 def test_released_rows_need_force_where_their_cluster_could_still_erase_them(backend):
     backend.has_guard = False
-    old, new = filled(backend, formats=Formats(1, 12)), Owner(backend, 1)
+    old, new = undescribed(backend), Owner(backend, 1)
     command = f"{ATTACH} ID {survey(backend)[0].id}"
     assert b"could still erase" in new.ask(command)
     assert old.has_keys()
@@ -319,7 +336,7 @@ def test_released_rows_need_force_where_their_cluster_could_still_erase_them(bac
 
 @pytest.mark.parametrize("more_keys", [0, 200])
 def test_every_incomplete_choice_of_released_shards_is_refused(backend, more_keys):
-    old = filled(backend, 3, formats=Formats(1, 12))
+    old = undescribed(backend, 3)
     old.pipe(*(f"SET far:more{number} 1" for number in range(1 + more_keys)))
     found = survey(backend)
     ids = [each.id for each in found]
@@ -346,7 +363,7 @@ def test_shards_that_lost_their_descriptions_are_not_attached_without_the_others
 
 @pytest.mark.parametrize("name", ["far", ":db1"])
 def test_mistaken_choice_of_released_rows_can_be_corrected(backend, name):
-    filled(backend, 2, formats=Formats(1, 12))
+    undescribed(backend, 2)
     low, high = [each.id for each in sorted(survey(backend), key=lambda it: slot_of(it.shards[0].keys[0]))]
     mistaken = Owner(backend, 1)
     assert mistaken.ask(f"KEYSPACE ATTACH {name} URL {URL} ID {high}:0 FORCE") == OK
@@ -425,3 +442,17 @@ def test_rows_of_two_backends_may_have_one_name(backend):
     cluster.elsewhere = deepcopy(backend)
     assert cluster.ask(f"KEYSPACE ATTACH :db2 URL simulated://restored ID {survey(backend)[0].id}") == OK
     assert cluster.pipe("SELECT 1", "INCR a", "SELECT 2", "INCR a") == (OK + b":2\r\n") * 2
+
+
+@pytest.mark.parametrize(
+    ("newest_format", "mark"), [(WITH_SPARED_KEYSPACES - 1, "all"), *product([SUPPORTED.newest], MARKS)]
+)
+def test_attached_keyspace_is_spared_by_the_flushes_that_have_spared_it(backend, newest_format, mark):
+    old = filled(backend, formats=Formats(1, newest_format))
+    if newest_format >= WITH_SPARED_KEYSPACES:
+        assert old.pipe(f"CONFIG SET far:comity-spared-from {mark}") == OK
+    old.run(100)
+    new = Owner(backend, 1)
+    assert new.pipe(ATTACH) == OK
+    assert (new.pipe("FLUSHDB"), new.has_keys()) == (OK, mark != "none")
+    assert (new.pipe("FLUSHALL"), new.has_keys()) == (OK, mark == "all")

@@ -1,28 +1,25 @@
-"""What nodes may store before the upgrade to format 9 is finalized, and what they make of older data."""
+"""What nodes may store before an upgrade is finalized, and what they make of older data."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.backup.idle import IdleAwarePacker
-from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
-from comity.security.names import ALL_ACL_NAMES
-from comity.security.rule_formats import COMMANDS_SINCE_FORMAT_9
-from comity.store.command_table import TABLE
+from comity.formats.versions import SUPPORTED
+from comity.security import rule_formats
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 
 OK = b"+OK\r\n"
 
 
 class UpgradedCluster(Cluster):
-    """A cluster of format 8 whose nodes have restarted with support for format 9, and with `users`."""
+    """A cluster of the previous release whose nodes have restarted with this one, and with `users`."""
 
     def __init__(self, users=None):
         self.users = {}
-        super().__init__(3, formats=Formats(FIRST, WITH_ENTRY_FORMATS))
+        super().__init__(3, formats=PREVIOUS_FORMATS)
         self.elect()
         self.run(1000)
         self.formats, self.users = SUPPORTED, users or {}
@@ -31,7 +28,7 @@ class UpgradedCluster(Cluster):
             self.start(node)
         self.leader = self.elect()
         self.run(1500)
-        assert self.hosts[1].context.format == WITH_ENTRY_FORMATS
+        assert self.hosts[1].context.format == PREVIOUS_FORMATS.newest
 
     def configured(self, config):
         return msgspec.structs.replace(config, users=self.users)
@@ -45,21 +42,25 @@ def call(cluster, text):
     return cluster.call(1, tuple(text.split()), within_ms=4000)
 
 
-def test_every_command_of_format_9_is_listed_for_acl_rules():
-    names = {each.name.decode().lower() for each in TABLE.values() if each.min_format == WITH_DATABASES}
-    known_to_the_release = {"move", "swapdb", "sync", "psync", "replconf", "pfdebug", "pfselftest"}
-    assert names & ALL_ACL_NAMES - known_to_the_release <= COMMANDS_SINCE_FORMAT_9 <= ALL_ACL_NAMES
+@pytest.fixture
+def new_names(monkeypatch):
+    """Pretend that the previous release lacks a command and a type."""
+    for name in ("hsetex", "@json"):
+        assert name in rule_formats._FORMAT_BY_NAME
+        monkeypatch.setitem(rule_formats._FORMAT_BY_NAME, name, SUPPORTED.newest)
 
 
+@pytest.mark.usefixtures("new_names")
 def test_rules_on_new_commands_are_rejected_until_finalize():
     cluster = UpgradedCluster()
-    for rule in ("+hsetex", "-DELEX", "(+get +xdelex)", "+digest|k", "+comity.scope", "db=1"):
+    for rule in ("+hsetex", "-HSETEX", "(+get +hsetex)", "+hsetex|k", "+@json"):
         assert b"finalize" in call(cluster, f"ACL SETUSER app {rule}")
     assert call(cluster, "ACL SETUSER app +move -swapdb +sync +@hash +client|kill") == OK
     cluster.finalize()
     assert call(cluster, "ACL SETUSER app +hsetex") == OK
 
 
+@pytest.mark.usefixtures("new_names")
 def test_users_file_with_a_new_command_is_stored_only_after_finalize():
     cluster = UpgradedCluster({b"app": b"on nopass +hsetex"})
     assert b"finalize" in call(cluster, "ACL SETUSER other on")
@@ -69,14 +70,12 @@ def test_users_file_with_a_new_command_is_stored_only_after_finalize():
     assert b"app" in cluster.hosts[1].metadata_group.catalogue.users
 
 
-def test_script_limit_above_a_minute_is_rejected_until_finalize():
+def test_new_setting_is_rejected_until_finalize():
     cluster = UpgradedCluster()
-    for command in ("SET", "SETON 1"):
-        assert b"finalize" in call(cluster, f"CONFIG {command} comity-script-milliseconds 60001")
-        assert call(cluster, f"CONFIG {command} comity-script-milliseconds 60000") == OK
-    assert call(cluster, "CONFIG RESET 0 comity-script-milliseconds") == OK
+    assert b"finalize" in call(cluster, "CONFIG SET timeout 5 comity-partial-notifications yes")
+    assert call(cluster, "CONFIG SET timeout 5") == OK
     cluster.finalize()
-    assert call(cluster, "CONFIG SET comity-script-milliseconds 60001") == OK
+    assert call(cluster, "CONFIG SET comity-partial-notifications yes") == OK
 
 
 def test_script_on_a_follower_with_a_newer_format_than_its_leader_is_retried():
@@ -84,13 +83,13 @@ def test_script_on_a_follower_with_a_newer_format_than_its_leader_is_retried():
     follower = cluster.leader % 3 + 1
     assert call(cluster, "HSET h f 1") == b":1\r\n"
     cluster.run(200)
-    cluster.hosts[follower].context.format = WITH_DATABASES
+    cluster.hosts[follower].context.format = SUPPORTED.newest
     turns = []
 
     def upgrade_the_leader_late(node, turn):
         turns.append(node)
         if len(turns) == 50:
-            cluster.hosts[cluster.leader].context.format = WITH_DATABASES
+            cluster.hosts[cluster.leader].context.format = SUPPORTED.newest
 
     cluster.turned = upgrade_the_leader_late
     client = cluster.connect(follower)
@@ -115,19 +114,3 @@ def test_setting_stored_under_an_alias_applies_until_it_is_set_or_reset(stored, 
     assert metadata.catalogue.settings == settings
     assert call(cluster, "CONFIG RESET 0 lua-time-limit") == OK
     assert not metadata.catalogue.settings
-
-
-@pytest.mark.slow
-def test_running_backup_keeps_the_old_format_and_stores_idle_points_until_finalization():
-    cluster = UpgradedCluster()
-    backup = BackupHarness(cluster, packer=IdleAwarePacker)
-    names = [backup.moment() for _ in range(6)]
-    assert len(set(names)) == 6
-    assert not any(name.idle_until_ms for name in names)
-    assert backup.archive.read_pack(names[-1]).format == WITH_ENTRY_FORMATS
-    assert not backup.taker.packer.allows_bundles_and_idle_periods
-
-    cluster.finalize()
-    names = [backup.moment() for _ in range(6)]
-    assert names[-1] == names[-2]
-    assert backup.archive.read_pack(names[-1]).format == SUPPORTED.newest

@@ -6,7 +6,6 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import SUPPORTED, Formats
 from comity.node import Host
 from comity.node.txn.lua import long_scripts
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS
@@ -146,12 +145,6 @@ def test_reset_restores_expiry_after_all_clocks_were_ahead(offsets, count):
     assert not report(cluster)["logs_ahead_ms"]
     cluster.run(200)
     assert len({host.default.machine.digest() for host in cluster.hosts.values()}) == 1
-
-
-def test_reset_is_refused_before_the_upgrade_is_finalized():
-    cluster = Cluster(formats=Formats(SUPPORTED.oldest, 7))
-    assert b"comity upgrade finalize" in call(cluster, cluster.elect(), "COMITY.RESETCLOCK")
-    assert not any(host.clock.has_majority for host in cluster.hosts.values()), "old nodes were asked"
 
 
 @pytest.mark.slow

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import (
-    REQUIRES_FINALIZE,
-    SUPPORTED,
-    WITH_COLLECTIONS,
-    WITH_SETTINGS_HISTORY,
-    Formats,
-)
+from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, Formats
 from comity.node import NodeLimits
-from comity.node.runtime.dynamic_config import SETTINGS, Setting, accept_any
 from comity.node.storage.wal import WriteAheadLog
+from comity.store.command_table import TABLE
 from comity.store.engines import layout
 from comity.store.errors import StateError
 from comity.store.persistence.meta import decode_meta
@@ -91,29 +87,18 @@ def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     assert cluster.hosts[1].metadata_group.catalogue.format == BEFORE.newest
 
 
-def test_new_config_features_require_finalize(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SETTINGS, "new", Setting("", accept_any, "", since=WITH_SETTINGS_HISTORY))
-    cluster = Cluster(1, formats=Formats(SUPPORTED.oldest, WITH_SETTINGS_HISTORY - 1))
-    cluster.elect()
-    restart(cluster, 1, SUPPORTED)
-    assert cluster.call(1, ("CONFIG", "SET", "timeout", 9)) == b"+OK\r\n"
-    assert not cluster.hosts[1].metadata_group.catalogue.revisions
-    later = [("CONFIG", *args.split()) for args in ("SETON 1 timeout 1", "SET new 1", "HISTORY")]
-    assert all(REQUIRES_FINALIZE.encode() in cluster.call(1, command) for command in later)
-    finalize(cluster, 1)
-    assert [cluster.call(1, command)[:1] for command in later] == [b"+", b"+", b"$"]
-
-
 def test_new_cluster_starts_in_a_format_that_its_version_supports() -> None:
-    cluster = Cluster(1, bounds=NodeLimits(flush_interval_ns=1), formats=Formats(2, 2))
+    cluster = Cluster(1, bounds=NodeLimits(flush_interval_ns=1), formats=BEFORE)
     cluster.elect()
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
     cluster.run(100)
-    assert formats_on_disk(cluster) == {(2, 2)}
+    assert formats_on_disk(cluster) == {(BEFORE.newest, BEFORE.newest)}
 
 
-def test_new_commands_require_finalize() -> None:
-    cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, WITH_COLLECTIONS - 1))
+def test_new_commands_require_finalize(monkeypatch: pytest.MonkeyPatch) -> None:
+    table = {**TABLE, b"SADD": replace(TABLE[b"SADD"], min_format=SUPPORTED.newest)}
+    monkeypatch.setattr("comity.node.clients.command_info.TABLE", table)
+    cluster = Cluster(3, formats=BEFORE)
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, SUPPORTED)

@@ -145,7 +145,7 @@ def test_leader_and_reads_stay_when_all_disks_stall(count: int) -> None:
     leader = cluster.elect()
     assert cluster.call(leader, ("CONFIG", "SET", "comity-alert-to", "http://example.org/")) == OK
     sent: list[bytes] = []
-    cluster.hosts[leader].alerts.send_alert = lambda _, body, __: sent.append(body)
+    cluster.hosts[leader].alerts._outbox.send = lambda _, body, __: sent.append(body)
     term = cluster.hosts[leader].default.status()["term"]
     cluster.hang(*cluster.hosts)
     cluster.submit(leader, "SET", "a", "1")

@@ -7,10 +7,12 @@ from msgspec.structs import replace
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, Formats
+from comity.formats.versions import SUPPORTED
+from comity.keyspaces import gateways
 from comity.node import DriverHooks
 from comity.node.control.migration.coordinator import CLEANUP_GRACE_NS
 from comity.replica import AddMember, Done, Member, PromoteMember, RemoveMember
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.engines.memory import MemoryEngine
 
 pytestmark = pytest.mark.slow
@@ -197,9 +199,8 @@ def test_second_process_does_not_replace_a_running_gateway():
     assert Client(site, GATEWAY)("INCR n") == 1
 
 
-def test_finalize_waits_for_an_earlier_gateway_which_then_gets_its_role():
-    site = Site(1, formats=Formats(FIRST, 13)).join()
-    assert b"gateways" not in site.leader.default.machine.catalogue[1]
+def test_finalize_waits_for_a_gateway_of_the_previous_release():
+    site = Site(1, formats=PREVIOUS_FORMATS).join()
     site.formats = SUPPORTED
     site.kill(GATEWAY)
     site.restart(1)
@@ -207,11 +208,7 @@ def test_finalize_waits_for_an_earlier_gateway_which_then_gets_its_role():
     assert "`comity member remove 4`" in Client(site)("COMITY.FINALIZE")
     site.start(GATEWAY)
     site.pass_time(2000)
-    assert site.gateways() == []
     assert Client(site)("COMITY.FINALIZE") == SUPPORTED.newest
-    site.pass_time()
-    assert site.gateways() == [GATEWAY]
-    assert site.start_empty() == "ready"
 
 
 def test_cluster_with_users_needs_a_new_token_for_each_disk():
@@ -261,7 +258,7 @@ def test_values_reach_a_new_gateway_only_without_isolation(is_isolated):
     ],
 )
 def test_no_stored_reply_reaches_a_new_gateway_and_no_retry_runs_again(steps):
-    site = Site(formats=Formats(FIRST, 13) if "upgrade" in steps else SUPPORTED)
+    site = Site(formats=PREVIOUS_FORMATS if "upgrade" in steps else SUPPORTED)
     requests = ["CLIENT ONCE worker 1 GETSET k:a new"]
     for client, keys in (("other", "bc"), ("shared~comity-txn", "de")):
         requests += ["MULTI", *(f"GETSET k:{key} new" for key in keys), f"CLIENT ONCE {client} 1 EXEC"]
@@ -270,7 +267,6 @@ def test_no_stored_reply_reaches_a_new_gateway_and_no_retry_runs_again(steps):
     site.admin.pipeline(*(f"SET k:{key} last" for key in "abcde"))
     for step in steps.split(", "):
         if step == "upgrade":
-            assert "upgrade finalize" in site.admin("KEYSPACE ISOLATE")
             site.upgrade()
         elif step == "isolate":
             site.isolate()
@@ -329,11 +325,15 @@ def test_new_gateway_gets_none_of_the_entries_that_servers_keep_for_an_absent_vo
     assert b"secret" not in received
 
 
-def test_wiped_gateway_that_voted_before_format_14_never_returns_to_that_time():
-    site = Site(formats=Formats(FIRST, 13)).join()
+def test_wiped_gateway_that_voted_before_format_14_never_returns_to_that_time(monkeypatch):
+    monkeypatch.setattr(gateways, "may_get_role", lambda *_: False)  # Format 13 records no roles.
+    monkeypatch.setattr(gateways, "without_role", lambda catalogue, nodes: catalogue)
+    site = Site(formats=PREVIOUS_FORMATS).join()
     for operation in (PromoteMember(GATEWAY), RemoveMember(GATEWAY), AddMember(MEMBER)):
         assert site.admin.pipeline("SET key old-entry", "DEL key") == [OK, 1]
         assert not site.change(operation)
+    assert site.gateways() == []
+    monkeypatch.undo()
     site.upgrade()
     assert site.gateways() == [GATEWAY]
     site.kill(outdated := site.leader.context.node % 3 + 1)

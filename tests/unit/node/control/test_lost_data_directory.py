@@ -7,14 +7,14 @@ from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
-from comity.formats.versions import FIRST, SUPPORTED, Formats
+from comity.formats.versions import FLOOR, SUPPORTED
 from comity.node import NodeLimits, WriteAheadLog
 from comity.node.storage.wal import HOST_GROUP, Boot
 from comity.replica import AddMember, Member
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.engines.memory import MemoryEngine
 
 OK = b"+OK\r\n"
-FORMAT_7 = Formats(FIRST, 7)
 
 
 class NamedDisks(Cluster):
@@ -56,7 +56,7 @@ class NamedDisks(Cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("formats", [SUPPORTED, FORMAT_7], ids=["finalized", "not finalized"])
+@pytest.mark.parametrize("formats", [SUPPORTED, PREVIOUS_FORMATS], ids=["finalized", "not finalized"])
 def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_directory(formats):
     cluster = started(
         3, NamedDisks, formats=formats, bounds=NodeLimits(segment_bytes=500, log_bytes=1000, flush_bytes=200)
@@ -84,8 +84,7 @@ def test_empty_member_forms_no_quorum_after_full_restart_and_rejoins_with_its_di
     assert cluster.call(3, ("GET", "acknowledged")) == b"$1\r\n1\r\n"
 
 
-def test_catalogue_names_directories_only_from_format_8():
-    assert started(3, NamedDisks, formats=FORMAT_7).hosts[3].metadata_group.catalogue.directories == {}
+def test_catalogue_names_the_directories():
     assert started(3, NamedDisks).hosts[3].metadata_group.catalogue.directories == {
         1: "disk 1",
         2: "disk 2",
@@ -125,10 +124,10 @@ def test_new_node_is_not_ready_before_the_format_is_chosen_when_a_member_starts_
 def test_new_cluster_uses_the_format_of_an_older_member_that_starts_a_moment_later():
     cluster = NamedDisks(absent=[3])
     cluster.run(500)
-    cluster.formats = FORMAT_7
+    cluster.formats = PREVIOUS_FORMATS
     cluster.start(3)
     cluster.run(3000)
-    assert [host.context.format for host in cluster.hosts.values()] == [7, 7, 7]
+    assert [host.context.format for host in cluster.hosts.values()] == [PREVIOUS_FORMATS.newest] * 3
 
 
 def test_node_that_first_met_the_empty_directory_takes_the_name_in_the_catalogue():
@@ -169,22 +168,20 @@ def test_node_that_is_not_a_member_may_change_its_directory():
     )
 
 
-@pytest.mark.parametrize("unnumbered", [False, True])
-def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records(unnumbered):
+def test_recorded_directories_are_recovered_and_readable_as_plain_boot_records():
     journal, segments = WriteAheadLog(), {}
-    journal.count_start()
-    journal.change_format(FIRST, unnumbered)
+    journal.count_start(FLOOR)
     for node in (2, 3):
         journal.record_directories({node: f"disk {node}"})
         write = journal.write(1 << 20, list, lambda _: 0)
         segments[write.segment] = segments.get(write.segment, b"") + write.data
         journal.on_written(write.sequence)
     recovered = WriteAheadLog.recover(segments.items())
-    assert (recovered.directories, recovered.unnumbered) == ({2: "disk 2", 3: "disk 3"}, unnumbered)
+    assert recovered.directories == {2: "disk 2", 3: "disk 3"}
     ((name, data),) = segments.items()
     records = [record for frame in wal.scan(name, data, None, True, None).frames for record in frame.records]
     assert {(group, msgspec.msgpack.decode(data, type=Boot)) for group, _, data in records} == {
-        (HOST_GROUP, Boot(1, FIRST))
+        (HOST_GROUP, Boot(1, FLOOR))
     }
 
 

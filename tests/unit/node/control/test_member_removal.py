@@ -36,11 +36,11 @@ def keyspace(cluster: Cluster) -> GroupSpec:
     return cluster.hosts[leader(cluster)].metadata_group.catalogue.keyspaces["k"]
 
 
-def remove(cluster: Cluster, node: int) -> None:
+def remove(cluster: Cluster, node: int, accept_loss: bool = False) -> None:
     outcomes: list[Outcome] = []
     host = cluster.hosts[leader(cluster)]
     host.set_time(cluster.now_ns, cluster.wall_ms)
-    host.administer("default", RemoveMember(node), outcomes.append)
+    host.administer("default", RemoveMember(node), outcomes.append, accept_loss=accept_loss)
     cluster.turn(host.config.node)
     cluster.run(15_000)
     assert outcomes
@@ -157,7 +157,7 @@ def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
-def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
+def test_member_with_the_only_replica_is_removed_only_if_dead_and_the_loss_is_accepted(kind: str) -> None:
     cluster = Cluster(3)
     cluster.elect()
     args = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 1)
@@ -176,10 +176,18 @@ def test_live_member_with_the_only_replica_cannot_be_removed(kind: str) -> None:
     assert all(
         isinstance(outcome, Refused) and "'k' has replicas on nodes" in outcome.detail for outcome in outcomes
     )
-    # A dead member can be removed. Otherwise it would also block dropping the keyspace.
     cluster.kill(only)
     cluster.run(3000)
-    remove(cluster, only)
+    outcomes.clear()
+    host = cluster.hosts[leader(cluster)]
+    for operation in RemoveMember(only), ReplaceMembers(tuple(cluster.hosts)):
+        host.administer("default", operation, outcomes.append)
+    assert [("'k" in each.detail, f"remove {only} --yes" in each.detail) for each in outcomes] == [
+        (True, True)
+    ] * 2
+    # Its loss can be accepted. Otherwise a dead member would also block dropping the keyspace.
+    remove(cluster, only, accept_loss=True)
+    assert only not in host.metadata_group.members.everyone()
     assert cluster.call(leader(cluster), ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=4000) == OK
 
 

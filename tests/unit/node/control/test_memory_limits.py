@@ -107,12 +107,15 @@ def test_leaderless_eviction_measures_a_shard_that_takes_several_scan_steps():
 
 
 @pytest.mark.slow
-def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert():
+def test_an_ineffective_limit_that_was_stored_is_reported_by_explain_doctor_and_an_alert(monkeypatch):
     db = cache("raft", 1, "volatile-lru")
     assert db.json(f"KEYSPACE EXPLAIN {NAME} JSON")["ineffective_settings"] == []
-    db.change(f"ALTER {NAME} REPLICATION gossip")
+    with monkeypatch.context() as patches:
+        patches.setattr("comity.node.control.metadata_group.check_settings", lambda *_: None)
+        db.change(f"ALTER {NAME} REPLICATION gossip")
+    assert db("CONFIG SET @maxmemory 200kb slowlog-max-len 5") == "OK"
     text = " ".join(map(str.strip, db(f"KEYSPACE EXPLAIN {NAME}")))
-    assert "maxmemory has no effect with volatile-lru" in text
+    assert "maxmemory has no effect in gossip: it cannot apply volatile-lru" in text
     assert "Above maxmemory (204,800 bytes)" not in text
 
     (finding,) = [each for each in doctor.check_verdict(reports_of(db.cluster)) if each.remedy]
@@ -128,12 +131,6 @@ def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert():
     db.wait(lambda: alerts() == [f"setting-ineffective keyspace {NAME}"], "the alert fires")
     db("CONFIG SET @maxmemory-policy allkeys-lru")
     db.wait(lambda: not alerts(), "the alert ends", 60_000)
-
-
-def test_a_limit_with_the_prefix_default_is_accepted_and_reported():
-    db = Deployment("raft", 1)
-    assert db("CONFIG SET default:maxmemory 1kb") == "OK"
-    assert "without a prefix" in db.json("KEYSPACE EXPLAIN default JSON")["ineffective_settings"][0]
 
 
 @pytest.mark.slow

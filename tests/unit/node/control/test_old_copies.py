@@ -7,16 +7,14 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
+from tests.support.memory_client import Client
 from tests.support.restored_machines import MODES, OK, Machines, RestoredMachines
 from tests.support.waiting import run_until
 
-from comity.formats import wal
-from comity.formats.versions import FIRST, WITH_PROGRESS_RECORDS, Formats
 from comity.node import NodeLimits
 from comity.node.control.controller import Controller
 from comity.node.groups import factory
 from comity.node.groups.directory_checks import lost_state_rejection
-from comity.node.storage.wal import HOST_GROUP
 from comity.protocols.chain.core import ChainCore
 from comity.protocols.primary_backup.core import PrimaryBackupCore
 from comity.replica import CoreContext
@@ -258,16 +256,6 @@ def test_progress_causes_no_write_of_its_own_and_no_timer_when_idle():
         assert host.old_copies._timer.deadline_ns > cluster.now_ns + 10**15
 
 
-def test_nothing_is_stored_or_shown_before_the_format_is_finalized():
-    cluster = Machines(formats=Formats(FIRST, WITH_PROGRESS_RECORDS - 1))
-    cluster.write("value")
-    assert not cluster.hosts[1].peers.progress_for(2)
-    for name, data in cluster.segments[1].items():
-        for frame in wal.scan(name, bytes(data), None, True, None).frames:
-            boots = [msgspec.msgpack.decode(each) for group, _, each in frame.records if group == HOST_GROUP]
-            assert all(len(boot) <= 4 for boot in boots)
-
-
 HISTORIES = ("restarted", "unnoticed", "created", "removed", "running")
 """What happens between the copies: each node restarts; too little for the progress records; the keyspace is
 created; each node is down long enough to leave the view; only writes.
@@ -493,3 +481,22 @@ def test_mutant_is_caught(monkeypatch, mutant):
     monkeypatch.setattr(*change)
     with pytest.raises(AssertionError):
         test()
+
+
+@pytest.mark.slow
+def test_gossip_replica_that_restarts_alone_is_not_reported_as_writable():
+    cluster = RestoredMachines(1)
+    for keyspace in ("g", "weak CONSISTENCY eventual"):
+        assert Client(cluster)(f"KEYSPACE CREATE {keyspace} REPLICATION gossip") == b"OK"
+    cluster.pass_time(1000)
+    for node in (1, 2, 3):
+        cluster.kill(node)
+    cluster.start(1)
+    cluster.pass_time(8000)
+    client, readiness = Client(cluster), cluster.hosts[1].readiness
+    assert ("CLUSTERDOWN" in client("SET g:a 1"), client("SET weak:a 1")) == (True, b"OK")
+    assert [readiness.takes_writes(name) for name in ("g", "weak")] == [False, True]
+    assert readiness.availability()["g"].reads
+    cluster.start(2)
+    cluster.pass_time(5000)
+    assert (readiness.takes_writes("g"), Client(cluster)("SET g:a 1")) == (True, b"OK")

@@ -3,12 +3,15 @@
 import pytest
 from msgspec.structs import replace
 from tests.support.backend_cluster import BackendCluster
+from tests.support.verdicts import reports_of
 
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import join_shared
 from comity.keyspaces.backends.shared import catalogue_of, open_spaces, space_name
+from comity.node.control import auto_finalize, shared_format
+from comity.node.status.verdict import judge
 from comity.protocols import load
 from comity.protocols.engine.contract import Unavailable
 from comity.simulator.runtime.external_backend import URL, SimulatedEngine
@@ -68,3 +71,23 @@ def test_interrupted_finalization_is_decided_by_database_0(backend, monkeypatch,
         assert process.format_after_a_while() == OLD
     assert [each.format for each in open_spaces(backend, "comity", 2).values()] == [expected] * 2
     assert (stored_formats(backend), process.format_after_a_while()) == ([expected] * 2, expected)
+
+
+def test_backend_does_not_finalize_itself_and_is_degraded_after_a_day_of_any_processes(backend, monkeypatch):
+    monkeypatch.setattr(auto_finalize, "WAIT_S", 100)
+    monkeypatch.setattr(shared_format, "STORE_INTERVAL_S", 10)
+
+    def state_after(seconds, *processes):
+        for _ in range(seconds):
+            for each in processes:
+                each.run(1000)
+        return judge(reports_of(processes[0])).state
+
+    assert state_after(80, Process(backend, 2), Process(backend, 2)) == "healthy"
+    replacement = Process(backend, 2)
+    assert state_after(60, replacement) == "degraded"
+    assert replacement.ask("COMITY.FINALIZE HOLD").startswith(b"-ERR nothing was changed")
+    assert stored_formats(backend) == [OLD] * 2
+    assert replacement.ask("COMITY.FINALIZE") == b":%d\r\n" % NEW
+    assert state_after(1, replacement) == "healthy"
+    assert not any(each.upgrade_s for each in open_spaces(backend, "comity", 2).values())

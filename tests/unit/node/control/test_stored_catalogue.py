@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
-from comity.formats.versions import WITH_STORED_CATALOGUE, Formats
+from comity.keyspaces import catalogue
 from comity.node import Turn
 
 pytestmark = pytest.mark.slow
@@ -80,10 +81,11 @@ def test_other_keyspaces_and_unknown_prefixes_stay_closed() -> None:
         assert site.ask(3, command).startswith(b"-LOADING")
 
 
-def test_catalogue_of_an_earlier_format_is_not_used() -> None:
-    site = Site(formats=Formats(1, WITH_STORED_CATALOGUE - 1)).create("gossip")
+def test_catalogue_of_an_earlier_format_is_not_used(monkeypatch) -> None:
+    site, at_floor = Site().create("gossip"), catalogue.at_floor
     site.hosts[3].jobs.sync_soon()
     site.run(100)
+    monkeypatch.setattr(catalogue, "at_floor", lambda stored: at_floor(replace(stored, format=10)))
     site.restart_alone()
     assert site.ask(3, "GET k:a").startswith(b"-LOADING")
 

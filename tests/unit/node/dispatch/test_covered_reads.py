@@ -4,6 +4,7 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 
 from comity.node.dispatch.dispatcher import Dispatcher
+from comity.version import ALLOW_ANY_ORDER
 
 KEYS = [f"k:{number}" for number in range(8)]
 
@@ -22,6 +23,7 @@ def test_reads_of_a_split_pipeline_follow_keys_that_move_after_its_writes(setup,
     client, admin, held = Client(cluster, 1), Client(cluster, 2), {}
     assert admin(f"KEYSPACE {setup}") == OK
     cluster.run(1000)
+    assert client(ALLOW_ANY_ORDER) == OK
     with monkeypatch.context() as patch:
         patch.setattr(Dispatcher, "_dequeue_covered_reads", lambda _, part: held.update({id(part): part}))
         client.send(*(f"SET {key} v" for key in KEYS), *(f"GET {key}" for key in KEYS))

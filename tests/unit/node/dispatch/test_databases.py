@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import Formats
-
 
 def databases_of(cluster, node=1):
     return sorted(cluster.hosts[node].router.tables)
@@ -43,17 +41,17 @@ def test_select_rejects_bad_indexes_and_reset_returns_to_database_0():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flushall", ["FLUSHALL", "CLIENT ONCE me 1 FLUSHALL"])
-def test_flushdb_empties_one_database_and_flushall_all_but_named_keyspaces(flushall):
+def test_flushdb_empties_one_database_and_flushall_all_but_spared_keyspaces(flushall):
     cluster = started()
     clients = zero, one, _ = [Client(cluster, database + 1, database) for database in range(3)]
-    assert zero("KEYSPACE CREATE carts") == OK
+    assert zero("KEYSPACE CREATE carts SPAREDFROM all") == OK
     for client in clients:
         assert client.pipeline("SET k v", "SET carts:1 v") == [OK, OK]
     assert one("FLUSHDB") == OK
     assert [client("DBSIZE") for client in clients] == [2, 0, 2]
     assert one.pipeline("SET k v", flushall) == [OK, OK]
     assert [client("KEYS *") for client in clients] == [[b"carts:1"], [], []]
-    assert one.pipeline("CONFIG SET flushall-keyspaces yes", "FLUSHALL") == [OK, OK]
+    assert one.pipeline("CONFIG SET carts:comity-spared-from flushdb", "FLUSHALL") == [OK, OK]
     assert zero("DBSIZE") == 0
 
 
@@ -116,13 +114,6 @@ def test_databases_survive_a_restart_of_all_nodes():
     cluster.elect()
     cluster.run(1000)
     assert (Client(cluster, 2, 7)("GET k"), Client(cluster, 2)("GET k")) == (b"seven", None)
-
-
-def test_before_finalize_only_database_0_exists():
-    client = Client(started(1, formats=Formats(1, 8)))
-    assert client.pipeline("SELECT 0", "CONFIG GET databases", "FLUSHALL") == [OK, [b"databases", b"1"], OK]
-    for command in ("SELECT 1", "KEYSPACE CREATE :db1", "ACL SETUSER cache db=1", "CONFIG SET databases 4"):
-        assert "comity upgrade finalize" in client(command)
 
 
 def test_flushall_in_a_script_empties_the_other_databases():

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FLOOR
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.runtime.config import NodeLimits
 from comity.units import MILLISECOND_NS
@@ -26,11 +26,27 @@ PIPELINES = {
 def test_commands_sent_before_the_first_election_succeed(nodes):
     cluster = Cluster(nodes)
     clients = [Client(cluster) for _ in PIPELINES]
-    assert cluster.hosts[1].context.format == FIRST
+    assert cluster.hosts[1].context.format == FLOOR
     for client, commands in zip(clients, PIPELINES, strict=True):
         client.send(*commands)
     for client, expected in zip(clients, PIPELINES.values(), strict=True):
         assert client.receive(len(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["EVAL return(1) 0", "SCRIPT LOAD return(1)", "SUBSCRIBE news", "FT._LIST", "COMITY.WRITES STATUS"],
+)
+def test_node_command_that_needs_the_cluster_is_held(command):
+    cluster = Cluster(3)
+    cluster.cut = {(one, other) for one in cluster.hosts for other in cluster.hosts}
+    client = Client(cluster)
+    client.send(command)
+    cluster.run(100)
+    assert cluster.received(1, client.connection) == b""
+    cluster.cut = set()
+    cluster.elect()
+    assert not isinstance(client.receive()[0], str)
 
 
 def test_node_without_a_majority_answers_probes_and_rejects_held_commands_at_the_deadline():

@@ -8,13 +8,12 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
-from msgspec.structs import replace
 from tests.support.backend_cluster import ENGINE
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client
+from tests.support.old_entries import log_in_format
 from tests.support.queue_cluster import GATEWAY, Queues
 
-from comity.formats.versions import FIRST, WITH_PASSED_TIMES, Formats
 from comity.node import Host
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.dispatch import clock_votes
@@ -28,6 +27,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.introspection.syntax import parse
 from comity.store.machine import passed_times
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_PASSED_TIMES
 from comity.store.payloads.batches import encode_batch, encode_proposal
 
 pytestmark = pytest.mark.slow
@@ -138,13 +138,6 @@ class Site(Queues):
         return self.write(reads + ";EXISTS q:{{a}}r;XPENDING q:{{a}}x group;MGET {a} {b} {c}")
 
 
-class SiteBeforeFinalize(Site):
-    """Only the nodes check times here, and not the log's entries."""
-
-    def configured(self, config):
-        return replace(super().configured(config), formats=Formats(FIRST, 14))
-
-
 def check_rejections(site, role, forms=FORMS):
     client, before = site.clients[site.nodes()[role]], site.state()
     for form in forms:
@@ -213,7 +206,8 @@ def test_replica_that_has_missed_the_wrong_time_changes_nothing(monkeypatch, res
 
 
 def test_entry_of_format_14_is_applied_as_released(monkeypatch):
-    site = SiteBeforeFinalize(monkeypatch, error_ms=0)
+    site = Site(monkeypatch, error_ms=0)
+    log_in_format(monkeypatch, 14)
     pipeline = [f"PEXPIREAT q:{{a}}s {site.wall_ms + ASKED_MS}", "EXISTS q:{a}s"]
     assert send_through_stale_replica(site, [pipeline])[1] == [[1, 0]]
 
@@ -434,8 +428,10 @@ def test_mode_without_a_log_keeps_a_key_that_was_written_in_the_future(monkeypat
 )
 def test_mutant_of_the_guard_is_caught(monkeypatch, replacement):
     monkeypatch.setattr(*replacement)
+    site = Site(monkeypatch)
+    log_in_format(monkeypatch, 14)  # Such an entry does not check its times, so only the nodes do.
     with pytest.raises(AssertionError, match="is not rejected"):
-        check_rejections(SiteBeforeFinalize(monkeypatch), "follower", FORMS[:1])
+        check_rejections(site, "follower", FORMS[:1])
 
 
 @pytest.mark.parametrize("spares_prepares", [False, True])

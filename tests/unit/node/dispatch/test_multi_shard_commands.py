@@ -87,12 +87,13 @@ def test_atomic_commands_work_across_raft_shards() -> None:
 def test_flushall_works_in_a_transaction_with_other_shards() -> None:
     cluster = sharded("raft")
     assert Client(cluster).pipeline("MULTI", "SET o:1 a", "FLUSHALL", "EXEC")[-1] == [b"OK", b"OK"]
-    assert call(cluster, "MGET", "o:1", "plain") == [b"a", None]
+    assert call(cluster, "MGET", "o:1", "plain") == [None, None]
 
 
 @pytest.mark.slow
-def test_flushall_empties_all_shards_of_default_and_no_other_keyspace() -> None:
+def test_flushall_empties_all_shards_of_default_and_no_spared_keyspace() -> None:
     cluster = sharded("raft")
+    assert call(cluster, "CONFIG", "SET", "o:comity-spared-from", "all") == b"OK"
     assert call(cluster, "KEYSPACE", "ALTER", "default", "SHARDS", 3) == b"OK"
     assert call(cluster, "MSET", "{a}1", 1, "{a}2", 2) == b"OK"
     for number in range(20):

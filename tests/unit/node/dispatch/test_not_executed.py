@@ -6,22 +6,13 @@ import pytest
 from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import FIRST, WITH_TICKETS, Formats
 from comity.node.control.reconciler import CATALOGUE_WAIT_NS
 from comity.node.groups.log.writes import WritePipeline
 from comity.node.groups.proxy import GroupProxy
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
-from comity.node.runtime.messages import core as messages
+from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.units import MILLISECOND_NS
 
 DEADLINE_MS = 7000
-
-
-def answer_proxied(proxy, replies):
-    """Answer a proxy's only request in place of its replica."""
-    ((number, inflight),) = proxy.requests.items()
-    relayed = messages.Relayed(proxy.context.incarnation, number, replies, b"")
-    proxy.on_message(inflight.target, messages.KIND_RELAYED, messages.encode(relayed))
 
 
 def reject_from_now_on(host, monkeypatch, error):
@@ -32,9 +23,9 @@ def reject_from_now_on(host, monkeypatch, error):
     host.context.admission_epoch += 1
 
 
-def retried_request(command):
-    """Return a client whose proxied command has been sent a second time, and the proxy that holds it."""
-    cluster = started(formats=Formats(FIRST, WITH_TICKETS - 1))  # With a ticket, no write is sent blindly.
+@pytest.mark.parametrize("command", ["LPOP far:l", "BLPOP far:l 0", "COMITY.AT linearizable LPOP far:l"])
+def test_proxied_write_whose_reply_is_lost_is_executed_once(command):
+    cluster = started()
     client = Client(cluster)
     assert client.pipeline("KEYSPACE CREATE far REPLICAS 2 NODES 2,3", "RPUSH far:l a b c") == [OK, 3]
     proxy = cluster.hosts[1].router.tables[0].route_key(b"far:l")
@@ -44,39 +35,10 @@ def retried_request(command):
     cluster.cut = {(2, 1), (3, 1)}
     client.send(command)
     cluster.run(5)
-    cluster.cut = {(1, 2), (1, 3)}
+    cluster.cut = set()
     proxy.on_peer_lost(next(iter(proxy.requests.values())).target, gone=False)
     cluster.turn(1)
-    cluster.cut = set()
-    return client, proxy
-
-
-@pytest.mark.parametrize("error", [b"-BUSY script\r\n", NO_QUORUM])
-def test_rejected_retry_of_a_proxied_write_is_indeterminate(error):
-    client, proxy = retried_request("LPOP far:l")
-    answer_proxied(proxy, [error])
-    client.cluster.turn(1)
-    assert client.receive()[0].startswith("INDETERMINATE")
-    assert client("LLEN far:l") == 2
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("error", [HELD, OVERLOADED])
-def test_rerouted_retry_of_a_proxied_write_that_cannot_run_is_indeterminate(error, monkeypatch):
-    client, proxy = retried_request("LPOP far:l")
-    answer_proxied(proxy, [MOVED])
-    reject_from_now_on(client.cluster.hosts[1], monkeypatch, error)
-    client.cluster.turn(1)
-    assert client.receive(1, DEADLINE_MS)[0].startswith("INDETERMINATE")
-
-
-@pytest.mark.parametrize("command", ["LPOP far:l", "BLPOP far:l 0", "COMITY.AT linearizable LPOP far:l"])
-def test_rerouted_retry_of_a_proxied_write_is_not_executed_twice(command):
-    client, proxy = retried_request(command)
-    answer_proxied(proxy, [MOVED])
-    client.cluster.turn(1)
-    (reply,) = client.receive()
-    assert reply == b"a" if command.startswith("LPOP") else reply.startswith("INDETERMINATE")
+    assert client.receive(1, DEADLINE_MS) == [[b"far:l", b"a"] if command.startswith("BLPOP") else b"a"]
     assert client("LLEN far:l") == 2
 
 
@@ -84,13 +46,13 @@ def test_rerouted_retry_of_a_proxied_write_is_not_executed_twice(command):
 @pytest.mark.parametrize("error", [HELD, OVERLOADED])
 @pytest.mark.parametrize("command", ["FLUSHALL", "FLUSHDB"])
 def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(command, error, monkeypatch):
-    cluster = started(1)
+    cluster = started()
     client, host = Client(cluster), cluster.hosts[1]
-    assert client("KEYSPACE ALTER default SHARDS 2") == OK
+    assert client("KEYSPACE CREATE lossy REPLICATION primary-backup OPTION mode async") == OK
     cluster.run(500)
-    assert client("MSET " + " ".join(f"k{n} v" for n in range(20))) == OK
+    assert client.pipeline("SET k v", "SET lossy:k v") == [OK, OK]
     cluster.run(10)
-    moved = host.router.tables[0].default_owner.groups[1]
+    moved = host.router.tables[0].owners[b"lossy"]
     submit = type(moved).submit
 
     def submit_or_reject(self, request):

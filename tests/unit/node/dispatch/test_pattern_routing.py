@@ -154,12 +154,12 @@ def test_pipelined_keys_commands_take_one_turn_each(
     assert cluster.received(1, connection) == b"".join(turns)
 
 
-def test_dbsize_leaves_out_named_keyspaces_only_in_a_transaction_on_one_shard() -> None:
+def test_dbsize_counts_named_keyspaces_in_a_transaction_too() -> None:
     cluster = Cluster(1)
     cluster.elect()
     cluster.call(1, ("KEYSPACE", "CREATE", "o"), within_ms=4000)
     cluster.call(1, ("MSET", "a", 1, "o:a", 1), within_ms=4000)
     assert cluster.call(1, ("DBSIZE",)) == b":2\r\n"
-    for key, count in (("a", 1), ("o:a", 2)):
+    for key in ("a", "o:a"):
         reply = cluster.call(1, ("MULTI",), ("GET", key), ("DBSIZE",), ("EXEC",), within_ms=500)
-        assert reply.endswith(b":%d\r\n" % count)
+        assert reply.endswith(b":2\r\n")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_ENTRY_FORMATS, Formats
+from comity.formats.versions import SUPPORTED
 from comity.store.compat import cursors
+from comity.store.old_formats import WITH_ENTRY_FORMATS
 
 KEYSPACES = {
     **{mode: ("REPLICATION", mode) for mode in ("raft", "chain", "paxos", "quorum", "gossip")},
@@ -22,8 +25,8 @@ def call(cluster, *args, node=1):
     return parse_reply(cluster.call(node, args, within_ms=3000))
 
 
-def cluster_with_keys(names, formats=SUPPORTED):
-    cluster = Cluster(3, formats=formats)
+def cluster_with_keys(names):
+    cluster = Cluster(3)
     cluster.elect()
     for name in names:
         assert call(cluster, "KEYSPACE", "CREATE", name, *KEYSPACES[name]) == b"OK"
@@ -42,7 +45,7 @@ def iterate(cluster, before, after, cursor=b"0"):
     found = []
     for step in range(100):
         cursor, some = call(cluster, *before, cursor, *after, node=1 + step % 3)
-        assert int(cursor) < 1 << 46
+        assert int(cursor) < 10**14
         found += some
         if cursor == b"0":
             assert step > 0
@@ -77,26 +80,19 @@ def test_keys_of_one_bucket_share_a_page(cluster, monkeypatch):
     assert iterate(cluster, ["SSCAN", "raft:0set"], ["COUNT", 1]) == sorted(MEMBERS)
 
 
-@pytest.mark.slow
-def test_iteration_outlasts_the_upgrade_and_idle_groups_switch_to_short_cursors():
-    cluster = cluster_with_keys(["sharded", "paxos"], Formats(FIRST, WITH_ENTRY_FORMATS))
-    cluster.formats = SUPPORTED
-    for node in (1, 2, 3):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    cluster.run(1000)
-    scans = [
-        (["SCAN"], ["COUNT", 2], sorted(call(cluster, "KEYS", "*"))),
-        (["SSCAN", "sharded:0set"], ["COUNT", 200], sorted(MEMBERS)),
-        (["SSCAN", "paxos:0set"], ["COUNT", 200], sorted(MEMBERS)),
-    ]
-    pages = [call(cluster, *before, 0, *after) for before, after, _ in scans]
-    assert all(int(cursor) >= 1 << 46 for cursor, _ in pages)
-    assert not cluster.call(1, ("COMITY.FINALIZE",), within_ms=3000).startswith(b"-")
-    cluster.run(200)
-    for (before, after, expected), (cursor, found) in zip(scans, pages, strict=True):
-        assert sorted(found + iterate(cluster, before, after, cursor)) == expected
+@given(st.integers(0, 2**46 - 2), st.integers(1, 2**46 - 1), st.integers(0, 500), st.integers(1, 99))
+def test_cursor_with_an_order_advances_skips_nothing_and_restarts_in_another_order(
+    start, step, changes, more
+):
+    order, others = (
+        cursors.scan_order(SUPPORTED.newest, changes),
+        (0, cursors.scan_order(SUPPORTED.newest, changes + more)),
+    )
+    start, end = start << cursors.BUCKET_BITS, min(start + step, 2**46 - 1) << cursors.BUCKET_BITS
+    text = cursors.Cursor(start, True, order).encode_next(end)
+    assert float(text) == int(text)
+    assert start < cursors.parse_cursor(text, True, order).position <= end
+    assert [cursors.parse_cursor(text, True, each).position for each in others] == [0, 0]
 
 
 @pytest.mark.parametrize(("fill", "scan"), [("HSET k", "HSCAN"), ("SADD k", "SSCAN"), ("ZADD k", "ZSCAN")])

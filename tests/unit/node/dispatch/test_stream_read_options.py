@@ -29,3 +29,14 @@ def test_acl_checks_the_key_of_a_group_named_streams():
     check = ("ACL", "DRYRUN", "app", "XREADGROUP", "GROUP", "streams", "c", "STREAMS")
     assert cluster.call(1, (*check, "x", ">")) == b"+OK\r\n"
     assert b"'secret'" in cluster.call(1, (*check, "secret", ">"))
+
+
+def test_xread_blocks_in_a_pipeline_of_others_that_do_not():
+    cluster = settled_cluster(Cluster(1))
+    client, plain = cluster.connect(1), ("XREAD", "STREAMS", "x", 0)
+    cluster.send(1, client, *[plain] * 4, ("XREAD", "BLOCK", 0, "STREAMS", "x", 0))
+    cluster.run(100)
+    assert cluster.received(1, client) == b"*-1\r\n" * 4
+    cluster.call(1, ("XADD", "x", "7-1", "f", "v"))
+    cluster.run(100)
+    assert b"7-1" in cluster.received(1, client)

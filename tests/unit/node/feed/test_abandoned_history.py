@@ -9,7 +9,6 @@ from tests.support.feed_consumer import Consumer, brief, finish_migrations, run_
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_FEED_DIGESTS, Formats
 from comity.keyspaces.creation import MAX_SHARDS
 from comity.node.feed.cursors import MAX_CURSOR_BYTES, Cursor, parse_cursor
 
@@ -108,8 +107,13 @@ def test_replica_that_cannot_reach_the_others_delivers_no_events(options):
     assert Consumer(cluster, node=3, cursor=earlier).read(options).startswith(("CLUSTERDOWN", "TRYAGAIN"))
 
 
+@pytest.mark.parametrize("ids_repeat", [False, True])
 @pytest.mark.parametrize("targets_were_read", [False, True])
-def test_cursor_past_an_abandoned_split_is_rejected_when_the_split_is_repeated(targets_were_read):
+def test_cursor_past_an_abandoned_split_is_rejected_when_the_split_is_repeated(
+    targets_were_read, ids_repeat, monkeypatch
+):
+    if ids_repeat:  # Every gap is empty.
+        monkeypatch.setattr("comity.keyspaces.id_gaps.GAP_DIVISOR", 1 << 40)
     cluster = servers_with_feed()
     earlier, snapshot = end_of_feed(cluster), cluster.snapshot()
     cluster.write("abandoned", 3)
@@ -120,9 +124,8 @@ def test_cursor_past_an_abandoned_split_is_rejected_when_the_split_is_repeated(t
     assert is_abandoned(cluster, consumer.cursor)
     cluster.write("new", 3)
     cluster.alter("SHARDS 2")
-    assert (
-        parse_cursor(consumer.cursor).positions.keys() == parse_cursor(end_of_feed(cluster)).positions.keys()
-    )
+    abandoned, new = (parse_cursor(each).positions.keys() for each in (consumer.cursor, end_of_feed(cluster)))
+    assert (abandoned == new) == ids_repeat
     assert is_abandoned(cluster, consumer.cursor)
 
 
@@ -138,17 +141,12 @@ def test_cursor_stays_valid_when_the_events_and_the_handover_before_it_have_expi
     assert brief(Consumer(cluster, cursor=cursor).drain()) == [(b"set", b"o:0", b"new")]
 
 
-def test_cursor_keeps_its_released_form_until_finalize_and_is_protected_afterwards():
-    cluster = servers_with_feed(formats=Formats(FIRST, WITH_FEED_DIGESTS - 1))
-    cluster.formats = SUPPORTED
-    cluster.start_from(cluster.snapshot())
+def test_cursor_without_digests_is_accepted_and_its_successors_are_protected():
+    cluster = servers_with_feed()
     cluster.alter("SHARDS 2")
     cluster.write("before", 4)
-    released = end_of_feed(cluster)
-    assert parse_cursor(released)[2:] == ({}, 0)
+    released = Cursor(*parse_cursor(end_of_feed(cluster))[:2], {}, 0).encode()
     cluster.write("unread", 4)
-    assert Client(cluster)("COMITY.FINALIZE") == SUPPORTED.newest
-    run_until(cluster, lambda: cluster.hosts[1].context.format >= WITH_FEED_DIGESTS)
     snapshot = cluster.snapshot()
     cluster.write("abandoned", 4)
     abandoned = end_of_feed(cluster, released)

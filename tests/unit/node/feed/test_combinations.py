@@ -18,9 +18,9 @@ SCRIPT = "redis.call('llen', KEYS[2]) redis.call('rpush', KEYS[1], unpack(ARGV))
 @pytest.mark.parametrize(
     ("keyspace", "command", "op"),
     [
-        ("o", "RENAME list o:list", b"restore"),
+        ("o", "RENAME list o:list", b"rename_to"),
         ("1", "MOVE list 1", b"move_to"),
-        ("o", ["EVAL", SCRIPT, 2, "o:big", "list", *ELEMENTS], b"restore"),
+        ("o", ["EVAL", SCRIPT, 2, "o:big", "list", *ELEMENTS], b"rpush"),
     ],
     ids=["rename", "move", "script"],
 )

@@ -32,7 +32,7 @@ def test_write_is_read_once_for_all_readers_and_answers_only_those_of_its_prefix
 @pytest.mark.slow
 def test_flush_wakes_the_readers_of_all_prefixes():
     cluster, client = cluster_with_feed(nodes=1)
-    client.pipeline("CONFIG SET flushall-keyspaces yes", "SET o:k 1")
+    client.pipeline("SET o:k 1")
     consumers = [waiting(cluster, f"PREFIX {prefix}") for prefix in ("o:a", "o:z")]
     client("FLUSHALL")
     assert [brief(each.receive()) for each in consumers] == [[(b"flush", None, None)]] * 2

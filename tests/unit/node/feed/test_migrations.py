@@ -12,6 +12,7 @@ from tests.support.memory_client import OK, Client, started
 from comity.keyspaces import feeds, migrations
 from comity.keyspaces.catalogue import ShardRange
 from comity.node.control.feed_activation import FeedActivation
+from comity.node.txn.commit.coordinator import OUTCOME_RESEND_MS
 
 pytestmark = pytest.mark.slow
 _confirm = FeedActivation.confirm
@@ -159,7 +160,8 @@ def run_workload(seed):
             consumer.send("BLOCK 20 COUNT 5")
     for node in restart_at.values():
         cluster.start(node)
-    finish_migrations(cluster)
+    # Old shards stay until they have dropped the outcomes of a crashed coordinator's transactions.
+    finish_migrations(cluster, within_ms=OUTCOME_RESEND_MS + 20_000)
     cluster.run(6000)
     consumer.move_to(1)
     events += consumer.drain()

@@ -10,7 +10,6 @@ from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, fini
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import FIRST, WITH_CHANGE_FEED, Formats
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.observe.metrics import render
 from comity.placement.slots import slot_of
@@ -72,7 +71,7 @@ def test_count_never_splits_a_transaction_and_prefix_advances_the_cursor():
 def test_flush_of_hash_shards_names_the_slots_of_each():
     cluster, client = cluster_with_feed("SHARDS 2", nodes=1)
     consumer = Consumer(cluster)
-    client.pipeline("CONFIG SET flushall-keyspaces yes", "SET o:a 1", "SET o:b 1", "FLUSHALL")
+    client.pipeline("SET o:a 1", "SET o:b 1", "FLUSHALL")
     events = consumer.drain()
     assert sorted(event[b"slots"] for event in events if event[b"op"] == b"flush") == [
         [0, 8191],
@@ -89,7 +88,7 @@ def test_flush_of_range_shards_shows_no_bound_outside_the_prefix():
     client.pipeline(*[f"SET o:m{number} 1" for number in range(10, 50)], "KEYSPACE ALTER o SHARDS 2")
     finish_migrations(cluster)
     cursor = Consumer(cluster).cursor
-    client.pipeline("CONFIG SET flushall-keyspaces yes", "FLUSHALL")
+    client.pipeline("FLUSHALL")
 
     def ranges(options):
         return [event[b"range"] for event in Consumer(cluster, cursor=cursor).drain(options)]
@@ -317,12 +316,6 @@ def test_feed_of_default_and_drop_with_keep_exclude_each_other():
     assert "KEEP" in client("KEYSPACE DROP o KEEP")
     assert client.pipeline("CONFIG SET comity-changes no", "KEYSPACE DROP o KEEP") == [OK, OK]
     assert "KEEP" in client("CONFIG SET comity-changes yes")
-
-
-def test_feed_is_rejected_before_its_format():
-    client = Client(started(1, formats=Formats(FIRST, WITH_CHANGE_FEED - 1)))
-    assert "upgrade finalize" in client("CONFIG SET comity-changes yes")
-    assert client("COMITY.CHANGES default $").startswith("ERR")
 
 
 def test_user_must_be_able_to_read_the_whole_prefix():

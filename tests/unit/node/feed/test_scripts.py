@@ -16,7 +16,7 @@ def test_key_that_a_script_across_groups_creates_and_deletes_gets_no_made_up_val
     consumer = Consumer(cluster)
     script = "redis.call('SADD', KEYS[1], 'x') redis.call('DEL', KEYS[1]) redis.call('SET', KEYS[2], 'y')"
     client.pipeline(["EVAL", script, "2", "o:brief", "other"])
-    assert brief(consumer.drain()) == [(b"del", b"o:brief", None)]
+    assert brief(consumer.drain()) == [(b"sadd", b"o:brief", None), (b"del", b"o:brief", None)]
 
 
 @pytest.mark.parametrize("declared", [["1", "other"], ["1", "o:unused"]])

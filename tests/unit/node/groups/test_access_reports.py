@@ -6,7 +6,6 @@ import pytest
 from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import SUPPORTED, WITH_ACCESS_REPORTS, Formats
 from comity.node.runtime.messages.core import KIND_ACCESS_REPORT
 
 HOT = [f"c:hot{number}" for number in range(5)]
@@ -29,12 +28,11 @@ WAYS = {
 class Cache(Cluster):
     """Three nodes with the keyspace `c`, which has room for about 50 values and starts with the hot keys."""
 
-    def __init__(self, definition="", policy="allkeys-lru", formats=SUPPORTED):
+    def __init__(self, definition="", policy="allkeys-lru"):
         self.reports = 0
-        super().__init__(3, formats=formats)
+        super().__init__(3)
         self.elect()
         self.run(1000)
-        assert self.hosts[1].context.format == formats.newest
         self.run_all(1, ("KEYSPACE", "CREATE", "c", *definition.split()))
         self.run(500)
         self.run_all(1, ("CONFIG", "SET", "c:maxmemory", "64kb", "c:maxmemory-policy", policy))
@@ -114,16 +112,9 @@ def test_new_leader_knows_the_reads_that_the_old_one_served():
 
 
 @pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("policy", "newest", "expected"),
-    [
-        ("allkeys-lru", SUPPORTED.newest, 2),
-        ("allkeys-random", SUPPORTED.newest, 0),
-        ("allkeys-lru", WITH_ACCESS_REPORTS - 1, 0),
-    ],
-)
-def test_reads_share_one_report_if_the_policy_needs_it_and_the_format_allows_it(policy, newest, expected):
-    cache = Cache(policy=policy, formats=Formats(SUPPORTED.oldest, newest))
+@pytest.mark.parametrize(("policy", "expected"), [("allkeys-lru", 2), ("allkeys-random", 0)])
+def test_reads_share_one_report_if_the_policy_needs_it(policy, expected):
+    cache = Cache(policy=policy)
     for command in GETS:
         cache.run_all(cache.follower(), command)
     cache.run(500)

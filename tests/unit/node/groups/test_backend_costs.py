@@ -71,6 +71,7 @@ COLLECTIONS = {
     ),
 }
 READ_WHOLE = {"string", "ReJSON-RL"}
+REJECTED = {"revmap"}
 
 
 class MeteredCluster(BackendCluster):
@@ -121,7 +122,7 @@ def filled(collection, size):
 
 
 def test_table_has_every_type():
-    assert {kind.name.decode() for kind in KINDS.values()} == COLLECTIONS.keys() | READ_WHOLE
+    assert {kind.name.decode() for kind in KINDS.values()} == COLLECTIONS.keys() | READ_WHOLE | REJECTED
 
 
 @pytest.mark.parametrize("size", [20_000, pytest.param(100_000, marks=pytest.mark.soak)])

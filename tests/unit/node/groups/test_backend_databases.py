@@ -7,7 +7,6 @@ import json
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
-from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.destructive_events import log_of
 from comity.protocols.engine.contract import Abilities
 
@@ -101,15 +100,13 @@ def test_explain_says_what_several_shards_cost() -> None:
     assert "CROSSSLOT" not in text
 
 
-@pytest.mark.parametrize(("newest", "reason"), [(11, "it requires"), (SUPPORTED.newest, "the driver cannot")])
-def test_explain_says_why_there_are_no_transactions(newest: int, reason: str) -> None:
-    cluster = started(formats=Formats(SUPPORTED.oldest, newest))
-    if newest > 11:
-        cluster.foreign.abilities = Abilities(*cluster.foreign.abilities[:7])
+def test_explain_says_why_there_are_no_transactions() -> None:
+    cluster = started()
+    cluster.foreign.abilities = Abilities(*cluster.foreign.abilities[:7])
     cluster.migrate(f"ALTER :db1 {ENGINE}")
     commands, text = explained(cluster)
     assert {"MULTI", "RENAME", "MSET", "INCR"} & set(commands) == {"INCR"}
-    assert reason in text
+    assert "the driver cannot" in text
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import SUPPORTED, WITH_FLUSH_PAGES, Formats
 from comity.node.groups.external.layout import DIVIDED, NODES
 from comity.protocols.engine.contract import MARKS, VALUES, EngineError, Rejected, Unavailable
 from comity.simulator.runtime.external_backend import SimulatedEngine
@@ -114,13 +113,9 @@ def test_flush_invalidates_broadcast_caches_at_another_node():
     assert b"invalidate" in cluster.received(1, cache.connection)
 
 
-@pytest.mark.parametrize("has_method", [True, False])
-def test_keys_are_listed_before_the_upgrade_and_for_other_drivers(monkeypatch, has_method):
-    if has_method:
-        monkeypatch.setattr(SimulatedEngine, "delete_values", lambda *_: pytest.fail("too early"))
-    else:
-        monkeypatch.delattr(SimulatedEngine, "delete_values")
-    cluster = with_backend(formats=Formats(1, WITH_FLUSH_PAGES - 1) if has_method else SUPPORTED)
+def test_keys_are_listed_for_a_driver_that_cannot_delete_pages(monkeypatch):
+    monkeypatch.delattr(SimulatedEngine, "delete_values")
+    cluster = with_backend()
     assert Client(cluster, 1, 1).pipeline(FILL, "FLUSHDB") == [OK, OK]
     assert data_rows(cluster) == []
 
@@ -158,7 +153,6 @@ def test_failing_flush_is_answered_when_its_keyspace_is_dropped(monkeypatch, err
 
     monkeypatch.setattr(SimulatedEngine, "delete_values", fail)
     monkeypatch.setattr("comity.node.groups.external.flush_pages.RETRY_NS", SECOND_NS)
-    assert client("CONFIG SET flushall-keyspaces yes") == OK
     client.send("FLUSHALL")
     cluster.run(200)
     assert calls

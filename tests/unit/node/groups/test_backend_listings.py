@@ -85,13 +85,17 @@ def answered_late(client, command):
     [
         ("KEYS *", [], "use SCAN"),
         ("SCAN 0", [b"0", []], "CLUSTERDOWN"),
-        ("DBSIZE", 0, "CLUSTERDOWN"),
     ],
 )
 def test_late_listing_fails_only_if_it_is_incomplete(client, command, empty, error):
     assert answered_late(client, command) == empty
     assert client("MSET a 1 b 1 c 1") == OK
     assert error in answered_late(client, command)
+
+
+def test_late_dbsize_counts_every_key(client):
+    assert client("MSET a 1 b 1 c 1") == OK
+    assert answered_late(client, "DBSIZE") == 3
 
 
 def test_keys_refuses_a_reply_above_the_limit_and_scan_lists_them(client, monkeypatch):

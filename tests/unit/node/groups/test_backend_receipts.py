@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
-from comity.formats.versions import SUPPORTED
 from comity.node.runtime.turn import EngineCall
 from comity.protocols.engine.contract import Commit, EngineError, Rejected, Row, Unavailable
-from comity.protocols.engine.receipts import RECEIPTS
+from comity.protocols.engine.receipts import GUARD, RECEIPTS
 
 POPS = {
     "plain": [("RPOP", "far:q")],
@@ -52,8 +51,8 @@ class CrashingCluster(BackendCluster):
 
 
 @pytest.fixture
-def cluster(request) -> CrashingCluster:
-    cluster = CrashingCluster(formats=SUPPORTED._replace(newest=getattr(request, "param", SUPPORTED.newest)))
+def cluster() -> CrashingCluster:
+    cluster = CrashingCluster()
     cluster.elect()
     cluster.change(f"CREATE far {ENGINE}")
     assert cluster.ask("LPUSH far:q a b c", 3) == b":3\r\n"
@@ -74,7 +73,6 @@ def test_pop_during_a_backend_restart_takes_one_element_and_returns_it(
     assert cluster.ask("LLEN far:q") == b":3\r\n"
 
 
-@pytest.mark.parametrize("cluster", [12, SUPPORTED.newest], indirect=True)
 def test_commit_that_arrives_after_its_command_ran_again_has_no_effect(cluster: CrashingCluster) -> None:
     assert cluster.recover(cluster.crash_during(("INCR", "far:n"))) == b":1\r\n"
     assert cluster.ask("DEL far:n") == b":1\r\n"
@@ -134,13 +132,12 @@ def test_transactions_and_scripts_outlast_an_outage_with_outage_wait(cluster: Cr
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cluster", [12], indirect=True)
 def test_outcome_stays_unknown_if_the_receipt_cannot_tell(cluster: CrashingCluster) -> None:
     connection = cluster.crash_during(("INCR", "far:n"))
     assert cluster.apply_lost_commit()
-    space, commit = cluster.lost
-    (place,) = [row.place for row in commit.rows if row.place.startswith(RECEIPTS)]
-    cluster.foreign.commit(space, Commit({}, (), (), [Row(place, b"of a node with the same ID", 0)]))
+    space, _ = cluster.lost
+    deleted_until = Row(GUARD, (cluster.wall_ms + 60_000).to_bytes(8), 0)  # By a process with a wrong clock.
+    cluster.foreign.commit(space, Commit({}, (), (), [deleted_until]))
     assert cluster.recover(connection).startswith(b"-INDETERMINATE")
     connection = cluster.crash_during(("INCR", "far:n"))
     cluster.error = Rejected("permission denied")
@@ -166,7 +163,9 @@ def test_receipts_neither_stay_in_one_row_nor_pile_up(cluster: CrashingCluster, 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", POPS)
 def test_write_without_a_receipt_never_runs_again(cluster: CrashingCluster, monkeypatch, form: str) -> None:
-    monkeypatch.setattr("comity.node.groups.external.executor.BackendExecutor.new_token", lambda _: b"")
+    monkeypatch.setattr(
+        "comity.protocols.engine.core.EngineCore._with_receipt", lambda _, batch, commit, abilities: commit
+    )
     connection = cluster.crash_during(*POPS[form])
     assert cluster.apply_lost_commit()
     assert b"-INDETERMINATE" in cluster.recover(connection)

@@ -7,8 +7,6 @@ import random
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
-from comity.formats.versions import Formats
-from comity.node.groups.external.executor import BackendExecutor
 from comity.node.groups.external.layout import NODES
 from comity.protocols.engine.contract import (
     DESCRIPTION,
@@ -147,7 +145,9 @@ def test_pipelined_scripts_share_a_commit_if_it_fits(node: int, max_rows: int, c
 
 @pytest.fixture
 def without_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BackendExecutor, "new_token", lambda _: b"")
+    monkeypatch.setattr(
+        "comity.protocols.engine.core.EngineCore._with_receipt", lambda _, batch, commit, abilities: commit
+    )
 
 
 @pytest.mark.usefixtures("without_receipts")
@@ -238,21 +238,6 @@ def test_released_driver_keeps_its_features_and_refuses_transactions() -> None:
         [("EVAL", "return 1", "1", "far:a")],
     ):
         assert b"cannot change several keys atomically" in pipe(cluster, *commands)
-
-
-def test_transactions_and_divided_collections_wait_for_finalize() -> None:
-    cluster = BackendCluster(formats=Formats(1, 11))
-    cluster.elect()
-    cluster.run(500)
-    cluster.change(f"CREATE far {ENGINE}")
-    assert pipe(cluster, "RPUSH far:q " + "x " * 500, "DEL far:none") == b":500\r\n:0\r\n"
-    assert list(cluster.rows) == [place_of(b"far:q")]
-    for commands in (
-        ["MSET far:a 1 far:b 2"],
-        ["MULTI", "INCR far:a", "EXEC"],
-        [("EVAL", "return 1", "1", "far:a")],
-    ):
-        assert b"comity upgrade finalize" in pipe(cluster, *commands)
 
 
 def written_bytes(commits: list) -> int:

@@ -6,9 +6,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from tests.support.byzantine_cluster import OPERATOR, ByzantineCluster
+from tests.support.verdicts import reports_of
 
 from comity.backup import image
 from comity.formats.versions import SUPPORTED, Formats
+from comity.node.status.verdict import judge
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import (
     AMENDMENT,
@@ -184,3 +186,17 @@ def test_charter_without_a_format_is_encoded_as_in_earlier_releases() -> None:
     assert b"format" not in write_charters([first]) + encode(first)
     with pytest.raises(CharterError):
         read_charters(write_charters([replace(first, named_format=ORIGINAL_FORMAT).signed(OPERATOR)]))
+
+
+@pytest.mark.slow
+def test_status_warns_of_a_charter_that_is_older_than_the_cluster() -> None:
+    def subjects() -> list[str]:
+        return [
+            each.subject for each in judge(reports_of(cluster)).problems if each.name == "charter-outdated"
+        ]
+
+    cluster = ByzantineCluster()
+    cluster.run(2000)
+    assert subjects() == ["keyspace vault"]
+    raise_format(cluster)
+    assert not subjects()

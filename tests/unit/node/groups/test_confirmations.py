@@ -3,12 +3,12 @@
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.formats.versions import SUPPORTED, WITH_SHARED_READS, Formats
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.messages.confirmation import KIND_TERM_QUERY, KIND_TERM_REPORT, TermQuery, TermReport
 from comity.node.runtime.messages.core import KIND_CORE
 from comity.replica import TransferLeadership
+from comity.version import ALLOW_ANY_ORDER
 
 KEYS = [f"k:{number}" for number in range(24)]
 READS = [("GET", key) for key in KEYS]
@@ -49,12 +49,15 @@ class ShardedCluster(Cluster):
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("count", [1, 3, 5])
-def test_reads_of_all_shards_ask_one_majority_once_and_wake_no_shard(count):
+def test_reads_of_all_shards_ask_one_majority_once_a_round_and_wake_no_shard(count):
     cluster = ShardedCluster(count)
     for node in cluster.hosts:
         cluster.sent.clear()
-        assert cluster.call(node, *READS) == MISSING * len(KEYS)
+        assert cluster.call(node, ALLOW_ANY_ORDER, *READS) == b"+OK\r\n" + MISSING * len(KEYS)
         assert len(cluster.asked()) == count // 2
+        cluster.sent.clear()
+        assert cluster.call(node, *READS) == MISSING * len(KEYS)
+        assert len(cluster.asked()) == 2 * (count // 2)  # To keep their order, a second round validates them.
         assert all(shard.core.quiescence.quiesced for each in cluster.hosts for shard in cluster.shards(each))
 
 
@@ -106,12 +109,6 @@ def test_deposed_leader_gets_no_confirmation():
     assert all(shard.is_leader for shard in cluster.shards(1))
     cluster.cut.clear()
     assert cluster.call(1, READS[0], within_ms=1000) == b"$3\r\nnew\r\n"
-
-
-def test_no_query_is_sent_before_the_upgrade_is_finalized():
-    cluster = ShardedCluster(formats=Formats(SUPPORTED.oldest, WITH_SHARED_READS - 1))
-    assert cluster.call(2, *READS) == MISSING * len(KEYS)
-    assert not cluster.asked()
 
 
 def test_refused_reads_make_no_other_shard_linger():

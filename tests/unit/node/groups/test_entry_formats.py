@@ -4,15 +4,16 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import SUPPORTED, WITH_ENGINES, Formats
+from comity.formats.versions import FLOOR, SUPPORTED, Formats
+from comity.store.old_formats import WITH_ENGINES
 from comity.store.payloads.batches import encode_proposal
 
 
-def test_entry_before_format_8_has_the_two_fields_that_older_nodes_read():
+def test_entry_before_format_8_has_two_fields():
     assert msgspec.msgpack.decode(encode_proposal(5, [b"batch"], WITH_ENGINES)) == [5, [b"batch"]]
 
 
-@pytest.mark.parametrize("newest", [WITH_ENGINES, SUPPORTED.newest])
+@pytest.mark.parametrize("newest", [FLOOR, SUPPORTED.newest])
 def test_every_replica_applies_an_entry_in_the_format_of_the_cluster(newest):
     cluster = Cluster(3, formats=Formats(SUPPORTED.oldest, newest))
     cluster.elect()

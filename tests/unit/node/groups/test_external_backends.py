@@ -13,7 +13,6 @@ from tests.support.queue_cluster import MEMBER
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
-from comity.formats.versions import Formats
 from comity.node.clients.parked import MAX_GAP_NS
 from comity.node.control.migration.coordinator import FENCE_TIMEOUT_NS
 from comity.node.groups.external.executor import LARGE_VALUE_BYTES
@@ -264,13 +263,6 @@ def test_restore_adopts_external_data_only_when_replacing_the_old_cluster(cluste
     assert restored_catalogue(image, 1, 1000).groups_of("far")[0].space in cluster.foreign.rows
     image.adopt_external = False
     assert not restored_catalogue(image, 1, 1000).keyspaces
-
-
-def test_external_backends_require_finalize() -> None:
-    cluster = BackendCluster(formats=Formats(1, 6))
-    cluster.elect()
-    cluster.run(500)
-    assert b"comity upgrade finalize" in cluster.ask(f"KEYSPACE CREATE far {ENGINE}")
 
 
 @pytest.mark.slow_after_first

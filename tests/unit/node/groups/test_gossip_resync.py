@@ -9,18 +9,13 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.backup.salvage import salvage
-from comity.formats.versions import SUPPORTED
-from comity.node.groups import factory
 from comity.protocols.gossip import staging
 from comity.store.engines.memory import MemoryEngine
 from comity.units import MILLISECOND_NS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_finalized", [True, False])
-def test_node_serves_or_reports_that_it_cannot(is_finalized: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not is_finalized:
-        monkeypatch.setattr(factory, "WITH_STAGED_RESYNC", SUPPORTED.newest + 1)
+def test_node_serves_while_it_fetches_the_state() -> None:
     cluster = DelayedCluster()
     settled_cluster(cluster)
     create = "KEYSPACE CREATE k REPLICATION gossip OPTION max_message_bytes 2000 OPTION max_log_bytes 2000"
@@ -44,15 +39,12 @@ def test_node_serves_or_reports_that_it_cannot(is_finalized: bool, monkeypatch: 
     cluster.run(300)
     assert resync() == "fetching"
     is_healthy, text = cluster.hosts[3].health()
-    assert is_healthy == is_finalized, text
-    if is_finalized:
-        assert cluster.call(3, ("SADD", "k:set", "new"), ("SCARD", "k:set")) == b":1\r\n:2\r\n"
-    else:
-        assert "keyspace k is catching up" in text
+    assert is_healthy, text
+    assert cluster.call(3, ("SADD", "k:set", "new"), ("SCARD", "k:set")) == b":1\r\n:2\r\n"
     for _ in range(5000):
         if resync() == "fetching":
             cluster.run(2)
-    assert cluster.call(3, ("SCARD", "k:set")) == b":%d\r\n" % (1501 + is_finalized)
+    assert cluster.call(3, ("SCARD", "k:set")) == b":1502\r\n"
     assert cluster.call(3, ("KEYS", "k:*"), within_ms=2000).startswith(b"*31\r\n")
     assert cluster.hosts[3].health()[0]
 

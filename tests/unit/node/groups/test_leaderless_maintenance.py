@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.support.leaderless_nodes import MARK, Nodes
 
-from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS, Formats
 from comity.node.control import clock
 from comity.node.groups.keyed import key_walks
 from comity.node.runtime.messages import core as messages
@@ -155,16 +154,6 @@ def test_keys_are_reclaimed_where_the_coordinator_holds_no_copy():
     nodes.until(lambda: not nodes.stored())
 
 
-@pytest.mark.slow
-def test_no_new_message_is_sent_before_the_upgrade_is_finalized():
-    nodes = Nodes("paxos", formats=Formats(SUPPORTED.oldest, WITH_ENTRY_FORMATS - 1))
-    fill(nodes, [0], "PX", 100)
-    fill(nodes, [1])
-    nodes.wait(4000)
-    assert nodes.ask(2, "KEYS", "k:*") == [b"k:1"]
-    assert not nodes.kinds & {messages.KIND_PAGE_REQUEST, messages.KIND_CLOCK_REQUEST}
-
-
 # -- listing
 
 
@@ -225,7 +214,7 @@ def test_scan_filters_by_type(mode):
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("mode", MODES)
-def test_flushall_at_a_node_that_was_down_empties_only_the_default_keyspace(mode):
+def test_flushall_at_a_node_that_was_down_empties_the_keyspace(mode):
     nodes = Nodes(mode)
     nodes.kill(3)
     fill(nodes, range(3))
@@ -233,7 +222,7 @@ def test_flushall_at_a_node_that_was_down_empties_only_the_default_keyspace(mode
     nodes.start(3)
     nodes.wait(400)
     assert nodes.ask(3, "FLUSHALL") == b"OK"
-    assert sorted(nodes.ask(3, "KEYS", "*")) == names(range(3))
+    assert nodes.ask(3, "KEYS", "*") == []
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats import resp
-from comity.formats.versions import SUPPORTED, WITH_RELAY_PROGRESS, Formats
 from comity.version import ALLOW_ANY_ORDER, TOOL_LIBRARY
 
 OK = b"+OK\r\n"
@@ -102,9 +101,9 @@ def test_engine_writes_no_key_before_the_previous_one(has_transactions: bool) ->
     assert seen == ({(0, 0), (1, 1)} if has_transactions else {(0, 0), (1, 0), (1, 1)})
 
 
-def with_distant_replica(mode: str, formats: Formats = SUPPORTED) -> Cluster:
+def with_distant_replica(mode: str) -> Cluster:
     """Return a cluster in which a write takes 40 ms, so that `WRITES` outlast the request deadline."""
-    cluster = DelayedCluster(3, formats=formats)
+    cluster = DelayedCluster(3)
     cluster.elect()
     cluster.run(500)
     cluster_with(mode, cluster)
@@ -123,13 +122,6 @@ def test_long_pipeline_succeeds_without_a_long_silence(mode: str, node: int) -> 
 
 
 @pytest.mark.slow
-def test_proxy_that_gets_no_notices_of_progress_does_not_time_out() -> None:
-    cluster = with_distant_replica("paxos", Formats(SUPPORTED.oldest, WITH_RELAY_PROGRESS - 1))
-    cluster.one_way_ms = 100
-    assert Client(cluster, 3).pipeline(*WRITES[:30], within_ms=6000) == [b"OK"] * 30
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 3])
 def test_only_multi_key_commands_and_clients_that_ask_do_not_wait_for_each_key(node: int) -> None:
     client = Client(with_distant_replica("paxos SHARDS 2"), node)
@@ -143,11 +135,16 @@ def test_only_multi_key_commands_and_clients_that_ask_do_not_wait_for_each_key(n
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mode", "node"), [("paxos", 1), ("paxos", 3), ("quorum SHARDS 2", 1)])
-def test_long_pipeline_waits_for_one_deadline_without_a_quorum(mode: str, node: int) -> None:
+@pytest.mark.parametrize(
+    ("mode", "node", "deadlines"),
+    [("paxos", 1, 1), ("paxos", 3, 1), ("raft SHARDS 4", 1, 1), ("quorum SHARDS 2", 1, 2)],
+)
+def test_long_pipeline_waits_at_most_once_for_each_shard_without_a_quorum(
+    mode: str, node: int, deadlines: int
+) -> None:
     cluster = cluster_with(mode)
     cluster.cut = {(1, 2), (2, 1)}
-    replies = Client(cluster, node).pipeline(*WRITES, within_ms=6000)
+    replies = Client(cluster, node).pipeline(*WRITES, within_ms=6000 * deadlines)
     assert [reply.split()[0] for reply in replies] == ["CLUSTERDOWN"] * len(WRITES)
 
 

@@ -6,7 +6,6 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import encode
 
-from comity.formats.versions import Formats
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages import core as messages
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -140,12 +139,6 @@ def test_pop_replaces_an_evicted_channel():
     assert worker.pipeline("CLIENT ONCE a 1 INCR n", "CLIENT ONCE b 1 INCR n") == [1, 2]
     assert not channels
     assert worker("BLPOP q:l 0.001") == [b"q:l", b"b"]
-
-
-def test_pop_has_no_ticket_before_format_11():
-    cluster = started(1, formats=Formats(1, 10))
-    assert Client(cluster).pipeline("RPUSH q:l a", "BLPOP q:l 0") == [1, [b"q:l", b"a"]]
-    assert not machine_of(cluster, 1).context.clients
 
 
 @pytest.mark.slow

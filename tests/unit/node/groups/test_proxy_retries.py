@@ -7,7 +7,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.command_info import LOG
 from comity.node.clients.request import ClientRequest
-from comity.node.groups.idempotency import NODE_CLIENT_PREFIX, InflightRequest
+from comity.node.groups.idempotency import InflightRequest
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
@@ -68,18 +68,6 @@ def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     assert len(group.machine.context.clients) <= 2
 
 
-def test_proxy_retry_after_a_migration_to_a_leaderless_mode_is_indeterminate() -> None:
-    """The node retries under its own client ID, but no log remains that could deduplicate the request."""
-    cluster = Cluster(3)
-    cluster.elect()
-    create = ("KEYSPACE", "CREATE", "k", "REPLICATION", "paxos")
-    assert cluster.call(1, create, within_ms=2000) == b"+OK\r\n"
-    named = (NODE_CLIENT_PREFIX + b"1234:1", b"somebody")
-    replies = [cluster.call(1, ("CLIENT", "ONCE", name, 2, "SET", "k:a", 1), within_ms=500) for name in named]
-    assert replies[0].startswith(b"-INDETERMINATE ")
-    assert replies[1].startswith(b"-ERR CLIENT is not supported in keyspace 'k' (paxos)")
-
-
 def test_rejection_of_a_retried_write_becomes_indeterminate() -> None:
     cluster = Cluster(1)
     cluster.elect()
@@ -117,19 +105,6 @@ def test_command_returned_by_other_nodes_is_indeterminate_when_rejected_locally(
     for _ in range(100):  # Completed commands leave no record.
         connection.mark_maybe_executed([once])
     assert len(connection.maybe_executed) == 1
-
-
-@pytest.mark.slow
-def test_rejected_command_with_a_node_client_id_is_indeterminate() -> None:
-    cluster = Cluster(1)
-    cluster.elect()
-    context = cluster.hosts[1].context
-    plain, once = cluster.connect(1), cluster.connect(1)  # A drained node closes new connections.
-    context.drained, context.admission_epoch = True, context.admission_epoch + 1
-    cluster.send(1, plain, ("SET", "a", 1))
-    cluster.send(1, once, ("CLIENT", "ONCE", "node:1f:1", 1, "SET", "a", 1))
-    assert cluster.received(1, plain).startswith(b"-TRYAGAIN")
-    assert cluster.received(1, once).startswith(b"-INDETERMINATE")
 
 
 INCR_SCRIPT = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "k:a")

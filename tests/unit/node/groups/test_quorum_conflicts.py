@@ -5,20 +5,22 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
+import typer
+from msgspec.structs import replace
 from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
 from comity.backup.bootstrap import _restore_batches
+from comity.backup.image import Image
 from comity.backup.replay import read_restore_point
 from comity.backup.salvage import _merge_keyed_replicas
 from comity.backup.verify import first_difference
 from comity.cli import keyspace as keyspace_cli
-from comity.formats.versions import SUPPORTED, Formats
 from comity.node.clients import session
 from comity.node.groups.internal_requests import new_session, submit
-from comity.ops.export.rdb_file import Flavor, RdbFile
-from comity.ops.export.snapshot import take_snapshot
+from comity.ops.errors import CommandError
+from comity.ops.export.snapshot import omissions, take_snapshot
 from comity.ops.restore.restore import keyspace_notes
 from comity.protocols.quorum import preference
 from comity.replica import SeededRng
@@ -103,12 +105,6 @@ def test_contexts_and_siblings_are_bounded(monkeypatch):
     assert call("COMITY.SIBLINGS k:a") == ["4"]
 
 
-def test_writes_have_no_context_before_the_upgrade():
-    cluster = start(SIBLINGS, count=1, formats=Formats(1, 10))
-    write_concurrently(cluster, "SET k:a 1", "SET k:a 2")
-    assert client(cluster)("COMITY.SIBLINGS k:a") == ["2"]
-
-
 def test_delete_removes_a_sibling_behind_a_tombstone():
     cluster = start(SIBLINGS, count=1)
     write_concurrently(cluster, "SET k:a 1", "DEL k:a")
@@ -128,7 +124,7 @@ def test_reshard_keeps_siblings_and_a_change_of_mode_reports_them():
     late("SET k:a 3")
     assert call("COMITY.SIBLINGS k:a") == ["3", "2", "1"]
     assert (call("COMITY.SIBLINGS k:b"), call("GET k:b")) == (["1"], None)
-    change(cluster, "ALTER k REPLICATION raft")
+    change(cluster, "ALTER k REPLICATION raft DROPSIBLINGS")
     assert call("MGET k:a k:b") == ["3", None]
     assert sum(fields["values"] for _, event, fields in cluster.notes if event == "siblings dropped") == 3
 
@@ -153,7 +149,29 @@ def test_restore_keeps_siblings_and_an_export_reports_them(tmp_path, is_salvaged
     restored.run(10)
     assert [client(restored)(f"COMITY.SIBLINGS k:{key}") for key in "abc"] == [["2", "1"], ["1"], ["3"]]
     with take_snapshot(backup.other_reader(), ["1"], tmp_path, lambda: None) as taken:
-        assert "2 of its keys, such as 'k:a'" in RdbFile(taken, next(iter(Flavor))).warnings()[0]
+        assert "2 of its keys, such as 'k:a'" in omissions(taken)["--drop-siblings"]
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    "words",
+    [
+        "ALTER k REPLICATION raft",
+        "ALTER k REPLICATION gossip FORCE",
+        "ALTER k OPTION conflicts last-writer-wins",
+        "ALTER k OPTION max_siblings 2",
+        "DROP k KEEP",
+    ],
+)
+def test_change_that_would_drop_siblings_needs_consent(words):
+    cluster = start(SIBLINGS, count=1)
+    call = client(cluster)
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:a 3")
+    assert "add DROPSIBLINGS" in str(call(f"KEYSPACE {words}"))
+    change(cluster, "ALTER k OPTION max_siblings 20")
+    assert call("COMITY.SIBLINGS k:a") == ["3", "2", "1"]
+    change(cluster, f"{words} dropsiblings")
+    assert call("GET k:a") == "3"
 
 
 def test_invalid_set_keeps_the_key():
@@ -318,11 +336,11 @@ def test_verification_compares_unexpired_older_siblings():
 
 
 @pytest.mark.slow
-def test_backup_reports_siblings_before_the_upgrade_and_copies_them_after_it(tmp_path):
-    cluster = start(f"{SIBLINGS} OPTION w 1 OPTION r 3", formats=Formats(1, 10))
+def test_backup_copies_siblings_and_one_of_an_older_format_warns_of_them(tmp_path, monkeypatch):
+    cluster = start(f"{SIBLINGS} OPTION w 1 OPTION r 3")
     isolate(cluster, 2)
     assert [client(cluster, node)(f"SET k:a {node}") for node in (1, 2)] == ["OK", "OK"]
-    cluster.cut, cluster.formats = set(), SUPPORTED
+    cluster.cut = set()
     for node in (1, 2, 3):
         cluster.kill(node)
         cluster.start(node)
@@ -330,19 +348,18 @@ def test_backup_reports_siblings_before_the_upgrade_and_copies_them_after_it(tmp
     assert len(client(cluster)("COMITY.SIBLINGS k:a")) == 2
     backup = BackupHarness(cluster)
     name = backup.moment()
+    assert len(backup.image(name).siblings_of("k")[b"k:a"]) == 2
+    assert not backup.image(name).uncopied_siblings("k")
+    monkeypatch.setattr(Image, "catalogue", replace(backup.image(name).catalogue, format=10))
     notes = keyspace_notes(backup.image(name), read_restore_point(backup.archive, name), ["k"], {}, False)
     assert "newest sibling" in str(notes)
     with take_snapshot(backup.other_reader(), ["1"], tmp_path, lambda: None) as taken:
-        assert "newest sibling" in str(RdbFile(taken, next(iter(Flavor))).warnings())
-    assert backup.do("COMITY.FINALIZE") == SUPPORTED.newest
-    cluster.run(100)
-    points = [backup.moment() for _ in range(4)]
-    assert len(backup.image(points[-1]).siblings_of("k")[b"k:a"]) == 2
+        assert "newest sibling" in omissions(taken)["--drop-siblings"]
 
 
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize(
-    ("command", "options", "warns"),
+    ("command", "options", "drops"),
     [
         ("alter", {"replication": "raft"}, True),
         ("alter", {"option": ["conflicts=last-writer-wins"]}, True),
@@ -352,10 +369,21 @@ def test_backup_reports_siblings_before_the_upgrade_and_copies_them_after_it(tmp
         ("drop", {"delete": True}, False),
     ],
 )
-def test_command_line_warns_of_a_change_that_drops_siblings(monkeypatch, capsys, command, options, warns):
-    call = client(start(SIBLINGS, count=1))
-    monkeypatch.setattr(keyspace_cli, "execute", lambda _url, *words: call(" ".join(words)), raising=False)
-    monkeypatch.setattr(keyspace_cli, "execute_or_exit", lambda _name, _url, *words: call(" ".join(words)))
+def test_command_line_needs_consent_to_drop_siblings(monkeypatch, capsys, command, options, drops):
+    call, accepted = client(start(SIBLINGS, count=1)), []
+
+    def execute(_url, *words):
+        reply = call(" ".join(words))
+        if "add DROPSIBLINGS" in str(reply):
+            raise CommandError(str(reply), 1)
+        accepted.extend([words] * (reply == "OK"))
+        return reply
+
+    monkeypatch.setattr(keyspace_cli, "execute", execute)
     monkeypatch.setattr(keyspace_cli, "_finish_change", lambda *_, **__: True)
-    getattr(keyspace_cli, command)("k", **options)
-    assert ("siblings" in capsys.readouterr().err) == warns
+    if drops:
+        with pytest.raises(typer.Exit):
+            getattr(keyspace_cli, command)("k", **options)
+        assert ("--drop-siblings" in capsys.readouterr().err, accepted) == (True, [])
+    getattr(keyspace_cli, command)("k", **options, drop_siblings=drops)
+    assert len(accepted) == 1

@@ -9,10 +9,7 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import encode
 from tests.support.narrow_cluster import NarrowCluster
 
-from comity.formats.versions import WITH_FLOW_CONTROL, Formats
-from comity.node.runtime.flow.control import FLOW_KINDS
 from comity.node.runtime.messages import core as messages
-from comity.node.runtime.turn import Turn
 from comity.store.payloads.batches import encode_batch
 
 pytestmark = pytest.mark.slow
@@ -173,12 +170,3 @@ def test_repeated_batch_is_logged_again_only_if_it_was_behind_a_gap() -> None:
         logged.append(host.default.machine.applied - before)
     assert logged == [1, 0, 1, 1, 1, 0, 0]
     assert cluster.call(leader, ("GET", "n")) == b"$1\r\n3\r\n"
-
-
-def test_older_nodes_get_no_messages_of_flow_control() -> None:
-    class Watched(NarrowCluster):
-        def turned(self, node: int, turn: Turn) -> None:
-            assert FLOW_KINDS.isdisjoint(kind for _, frame in turn.frames for _, kind, _ in frame)
-
-    cluster = Watched(formats=Formats(1, WITH_FLOW_CONTROL - 1))
-    assert cluster.call(cluster.elect() % 3 + 1, ("SET", "a", bytes(MB)), within_ms=2000) == OK

@@ -73,9 +73,21 @@ def test_stopping_node_first_sends_its_publications() -> None:
     cluster = with_keyspaces_on_node_1()
     cluster.send(2, subscriber := cluster.connect(2), ("SUBSCRIBE", "c"))
     cluster.run(100)
-    assert cluster.call(3, ("PUBLISH", "c", bytes(MB))) == b":1\r\n"
+    cluster.send(3, publisher := cluster.connect(3), ("PUBLISH", "c", bytes(MB)))
     stop_gracefully(cluster, 3)
+    assert cluster.received(3, publisher) == b":1\r\n"
     assert len(cluster.received(2, subscriber)) > MB
+
+
+@pytest.mark.slow
+def test_publisher_waits_for_a_message_that_takes_seconds_on_a_narrow_link() -> None:
+    cluster = with_keyspaces_on_node_1()
+    cluster.send(2, subscriber := cluster.connect(2), ("SUBSCRIBE", "c"))
+    cluster.run(100)
+    began_ns = cluster.now_ns
+    assert cluster.call(3, ("PUBLISH", "c", bytes(3 * MB)), within_ms=5000) == b":1\r\n"
+    assert cluster.now_ns - began_ns > 2 * SECOND_NS
+    assert len(cluster.received(2, subscriber)) > 3 * MB
 
 
 @pytest.mark.slow

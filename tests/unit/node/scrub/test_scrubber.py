@@ -7,7 +7,6 @@ from tests.support.scrubbing_cluster import ScrubbingCluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.waiting import run_until
 
-from comity.formats.versions import WITH_REPLICA_COMPARISON, Formats
 from comity.node.runtime.messages import core as messages
 from comity.node.scrub import digests, files, scrubber
 from comity.node.scrub.comparison import judge
@@ -207,20 +206,6 @@ def failing_at(segment, stored):
         return read(name, offset, size)
 
     return read_segment
-
-
-def test_before_finalize_only_checksums_are_verified():
-    cluster = WatchedCluster(3, formats=Formats(1, WITH_REPLICA_COMPARISON - 1))
-    cluster.elect()
-    cluster.call(1, ("SET", "key", "value"))
-    segments, name = cluster.segments[1], max(cluster.segments[1])
-    segments[name] = segments[name][:-3] + b"???"
-    heard = []
-    cluster.hosts[1].scrubber.on_damage.append(heard.append)
-    status = cluster.scrub()
-    assert [(each.kind, each.name) for each in heard] == [("wal", name)]
-    assert (status.compares, status.shards, status.damage) == (False, (), tuple(heard))
-    assert max(cluster.kinds) < messages.KIND_SCRUB_REQUEST
 
 
 @pytest.mark.slow

@@ -4,10 +4,9 @@ import random
 import struct
 
 import pytest
-from tests.support.memory_client import OK, Client, started
+from tests.support.memory_client import OK, Client
 from tests.support.searching import CREATE, cluster_with_index, keys
 
-from comity.formats.versions import SUPPORTED, WITH_FULL_TEXT, Formats
 from comity.node.runtime.request_memory import Use
 from comity.node.search import aggregation, cursors, runner
 from comity.store.search import selection
@@ -137,7 +136,9 @@ def test_later_batches_do_not_test_every_match_again(limit, value, monkeypatch):
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6))])
 def test_rows_are_the_hits_of_a_search_however_the_matches_are_spread(seed):
     rng, setup = random.Random(seed), f"KEYSPACE CREATE o SHARDS {1 + seed % 2}"
-    cluster, client = cluster_with_index(setup, nodes=1, create="FT.CREATE i SCHEMA t TEXT n NUMERIC")
+    cluster, client = cluster_with_index(
+        setup, nodes=1, create="FT.CREATE i ANALYSIS plain SCHEMA t TEXT n NUMERIC"
+    )
     writes, expiries, text = [], [], "red bike"
     for key in keys(range(100, 180)):
         text = rng.choice([*[text] * 9, "red bike", "bike red", "bell"])
@@ -148,12 +149,6 @@ def test_rows_are_the_hits_of_a_search_however_the_matches_are_spread(seed):
     for query in ('"red bike"', '-"red bike"', "-bell", "bi* -@n:[1 2]", "bell|@n:[3 4]", "red", "*"):
         rows = client(["FT.AGGREGATE", "i", query, "LOAD", 1, "__key"])[1:]
         assert [row[1] for row in rows] == client(["FT.SEARCH", "i", query, "NOCONTENT", "LIMIT", 0, 99])[1:]
-
-
-def test_aggregation_needs_the_finalized_upgrade():
-    client = Client(started(1, formats=Formats(SUPPORTED.oldest, WITH_FULL_TEXT - 1)))
-    assert client(CREATE) == OK
-    assert "comity upgrade finalize" in client(OPEN)
 
 
 def test_concurrent_aggregations_take_turns_in_slices(monkeypatch):

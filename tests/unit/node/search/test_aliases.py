@@ -4,8 +4,7 @@ import pytest
 from tests.support.memory_client import OK, Client
 from tests.support.searching import CREATE, cluster_with_index, found, keys, write_documents
 
-from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_SEARCH, Formats
-from comity.keyspaces import database_swaps, indexes
+from comity.keyspaces import database_swaps
 from comity.store.machine import indexer
 
 OTHER = "FT.CREATE j PREFIX 1 p: SCHEMA n NUMERIC"
@@ -103,20 +102,3 @@ def test_changes_wait_in_order_while_their_database_is_swapped(monkeypatch):
     end_ns = cluster.now_ns + 1
     replies = client.pipeline("FT.ALIASADD a i", "FT.ALTER a SCHEMA ADD q TAG", "FT.SEARCH a @q:{x}")
     assert (replies, cluster.now_ns >= end_ns) == ([OK, OK, [0]], True)
-
-
-def test_new_definitions_need_the_finalized_upgrade(monkeypatch):
-    cluster, client = cluster_with_index(nodes=1, formats=Formats(SUPPORTED.oldest, WITH_SEARCH))
-    for command in (
-        "FT.ALIASADD a i",
-        "FT.ALTER i SCHEMA ADD q TAG",
-        "CONFIG SET comity-search-analysis redis",
-        "FT.CREATE j LANGUAGE german SCHEMA t TEXT",
-        "FT.CREATE j SCHEMA g GEO",
-    ):
-        assert "upgrade finalize" in client(command)
-    assert client("FT.CREATE j ANALYSIS plain SCHEMA t TEXT") == client("FT.DROPINDEX i") == OK
-    stored = cluster.hosts[1].default.machine.catalogue[1]
-    assert (b"index_names" in stored, b"ANALYSIS" in stored) == (False, False)
-    monkeypatch.setattr(indexes, "MAX_INDEXES_IN_FORMAT_10", 1)
-    assert REQUIRES_FINALIZE in client(CREATE)

@@ -178,8 +178,9 @@ def test_flush_that_does_not_run_keeps_the_indexes():
 def test_flush_keeps_the_indexes_of_the_keyspaces_that_it_spares():
     _, client = cluster_with_index("KEYSPACE CREATE o", nodes=1, documents=1)
     assert client("FT.CREATE all SCHEMA n NUMERIC") == client("FT.CREATE x PREFIX 1 x SCHEMA n NUMERIC") == OK
+    assert client("CONFIG SET o:comity-spared-from all") == OK
     assert client.pipeline("FLUSHALL", "FT._LIST") == [OK, [b"i", b"all"]]
-    assert client.pipeline("CONFIG SET flushall-keyspaces yes", "FLUSHALL", "FT._LIST") == [OK, OK, []]
+    assert client.pipeline("CONFIG SET o:comity-spared-from none", "FLUSHALL", "FT._LIST") == [OK, OK, []]
 
 
 @pytest.mark.slow

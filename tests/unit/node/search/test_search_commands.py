@@ -13,7 +13,6 @@ from tests.support.searching import (
     write_documents,
 )
 
-from comity.formats.versions import SUPPORTED, WITH_SEARCH, Formats
 from comity.keyspaces import indexes
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.search import steps
@@ -111,22 +110,6 @@ def test_unsupported_commands_and_transactions_are_rejected_by_name():
     assert client("FT.DROPINDEX i KEEP") == "ERR syntax error"
     assert client("COMITY.AT eventual FT.DROPINDEX i").startswith("ERR COMITY.AT requires")
     assert client("COMITY.DELETEDOCS x").startswith("ERR unknown command")
-
-
-def test_commands_and_their_acl_rules_need_the_finalized_upgrade():
-    cluster = started(1, formats=Formats(SUPPORTED.oldest, WITH_SEARCH - 1))
-    client = Client(cluster)
-    for command in (
-        CREATE,
-        "FT.SEARCH i *",
-        "FT.INFO i",
-        "FT._LIST",
-        "FT.DROPINDEX i",
-        "ACL SETUSER u +@search",
-    ):
-        assert "comity upgrade finalize" in client(command)
-    assert client("FLUSHALL") == client("CONFIG SET timeout 5") == OK
-    assert b"indexes" not in cluster.hosts[1].default.machine.catalogue[1]
 
 
 @pytest.mark.slow

@@ -268,15 +268,16 @@ def test_search_sees_every_part_of_an_acknowledged_cross_shard_transaction():
 
 def test_search_ends_under_a_steady_stream_of_cross_shard_transactions():
     cluster, client = cluster_with_index("KEYSPACE CREATE o SHARDS 3")
-    writer = Client(cluster)
+    writer, written = Client(cluster), []
     for number in range(25):
         writer.send("MULTI", *[f"HSET o:{number}x{key} n 1" for key in range(16)], "EXEC")
         if number == 3:
             client.send("FT.SEARCH i * LIMIT 0 0")
         cluster.run(1)
-        assert parse_replies(cluster.received(1, writer.connection), error=str)[-1] == [1] * 16
+        written += parse_replies(cluster.received(1, writer.connection), error=str)
+    assert written.count([1] * 16) == 25
     ((total,),) = parse_replies(cluster.received(1, client.connection), error=str)
-    assert total >= 3 * 16
+    assert total in range(3 * 16, 25 * 16, 16)
 
 
 def test_long_search_leaves_the_event_loop_of_a_remote_shard():

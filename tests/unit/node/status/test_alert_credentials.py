@@ -9,7 +9,7 @@ from comity.node.clients.audit import _redacted_args
 
 NAME = "comity-alert-to"
 URLS = (
-    "https://me:hunter2@a.example/hook https://hunter2@b.example/@ops?token=hunter2 "
+    "https://me:hunter2@a.example/hunter2 https://hunter2@b.example/hunter2?id=hunter2 "
     "smtp://me:hunter2@mail.example/ops@example.org smtp://mail.example/ops@example.org"
 )
 SHOWN = URLS.replace("hunter2", "***")
@@ -21,6 +21,9 @@ MALFORMED = [
     "smtp://me:hunter2@mail.example",
     "smtp://me:hunter2&key=1@mail.example",
     "ftp://a.example/?token=hunter2",
+    "ftp://a.example/hunter2",
+    "a.example/services/hunter2",
+    "https://a.example/hunter2,https://b.example/hunter2",
 ]
 
 
@@ -57,7 +60,7 @@ def test_monitor_and_slow_log_omit_credentials(cluster: Cluster) -> None:
     for urls in (URLS, *MALFORMED):
         config(cluster, "SET", NAME, urls)
     slow_log = cluster.call(1, ("SLOWLOG", "GET", 100))
-    assert b"(redacted)" in slow_log
+    assert SHOWN[:100].encode() in slow_log
     assert b"hunter2" not in slow_log + cluster.received(1, monitor) + cluster.call(1, ("COMITY.CLUSTER",))
 
 
@@ -65,11 +68,11 @@ def test_audit_log_has_the_destination_without_credentials() -> None:
     def logged(urls: str) -> str:
         return _redacted_args("config|set", [b"CONFIG", b"SET", NAME.encode(), urls.encode()])[-1]
 
-    assert logged("https://me:hunter2@a.example/hook") == "https://me:***@a.example/hook"
+    assert logged("https://me:hunter2@a.example/hook") == "https://me:***@a.example/***"
     assert [urls for urls in MALFORMED if "hunter2" in logged(urls)] == []
 
 
-@pytest.mark.parametrize("urls", [*MALFORMED, "https://me:***@elsewhere.example/hook"])
+@pytest.mark.parametrize("urls", [*MALFORMED, "https://me:***@elsewhere.example/", "https://a.example/***"])
 def test_rejected_url_is_not_quoted_and_changes_nothing(cluster: Cluster, urls: str) -> None:
     reply = config(cluster, "SET", NAME, urls)
     assert reply.startswith("-ERR CONFIG SET failed")
@@ -97,6 +100,8 @@ def test_undo_restores_the_credentials(cluster: Cluster) -> None:
             (NAME, f"https://a.example/?v=1&{each}=hunter2")
             for each in ("apiKey", "access_token", "sig", "code", "api.key", "auth[token]")
         ),
+        (NAME, "https://a.example/services/T0/@ops/hunter2?hunter2#hunter2"),
+        ("comity-traces-to", "https://a.example/hunter2/v1/traces"),
         ("comity-traces-to", "https://a.example/v1/traces?token=hunter2"),
     ],
 )

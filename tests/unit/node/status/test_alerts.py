@@ -131,7 +131,7 @@ def alerting(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, An
 
     cluster.elect()
     for host in cluster.hosts.values():
-        host.alerts.send_alert = notify
+        host.alerts._outbox.send = notify
         host.alerts.start()
     cluster.call(1, ("CONFIG", "SET", "comity-alert-to", "https://alerts.example/hook"), within_ms=2000)
     return cluster, notifications
@@ -157,6 +157,25 @@ def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster,
     cluster.run(40_000)
     assert len(notifications) == 2
     assert cluster.hosts[away].metadata_group.catalogue.alerts == {}
+
+
+@pytest.mark.slow
+def test_undelivered_alert_is_retried_until_its_resolution_replaces_it(alerting) -> None:
+    cluster, _ = alerting
+    leader, attempts = cluster.elect(), []
+
+    def refuse(_addresses: str, message: bytes, done: Callable[[bool], None]) -> None:
+        attempts.append(json.loads(message)["firing"])
+        done(attempts.count(False) == 3)
+
+    cluster.hosts[leader].alerts._outbox.send = refuse
+    cluster.kill(away := leader % 3 + 1)
+    run_until(cluster.run, lambda: len(attempts) > 2, within_ms=90_000)
+    assert not any(each.notified for each in cluster.hosts[leader].metadata_group.catalogue.alerts.values())
+    cluster.start(away)
+    run_until(cluster.run, lambda: False in attempts, within_ms=90_000)
+    cluster.run(30_000)
+    assert attempts[attempts.index(False) :] == [False] * 3
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ def test_alert_fires_without_a_majority_is_resent_after_a_failure_and_resolves()
             firing.append(alert["firing"])
         done(len(firing) > 1)
 
-    host.alerts.send_alert = notify
+    host.alerts._outbox.send = notify
     host.alerts.start()
     cluster.kill(2)
     cluster.kill(3)

@@ -53,6 +53,8 @@ def cluster_with(mode="raft", replicas=3, **bounds):
     cluster = settled_cluster(ClosingCluster(**bounds))
     admin = Client(cluster)
     assert admin(f"KEYSPACE CREATE q REPLICAS {replicas} REPLICATION {mode}") == OK
+    if mode == "paxos":  # It sends no notifications.
+        assert admin("CONFIG SET comity-partial-notifications yes") == OK
     assert admin("CONFIG SET notify-keyspace-events KEA") == OK
     return cluster
 
@@ -93,7 +95,7 @@ def test_cut_off_node_tells_every_kind_of_waiting_client(mode, leads):
     cluster.isolate(node)
     cluster.run(DEADLINE_MS - 50)
     received(cache)  # The loss of a Raft leader has flushed it already.
-    cluster.run(NOTICE_MS - DEADLINE_MS + (1000 if mode == "chain" else 50))  # A chain reads under a lease.
+    cluster.run(NOTICE_MS - DEADLINE_MS + 50)
     assert [received(client)[:12] for client in blocked] == [b"-CLUSTERDOWN"] * len(BLOCKING)
     assert subscriber.connection in cluster.closed
     assert cluster.closed.isdisjoint(client.connection for client in bystanders)

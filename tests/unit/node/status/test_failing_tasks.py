@@ -43,11 +43,12 @@ IN_THE_VERDICT_WITHOUT_ALERT = (
 ABOUT_NO_TASK = (
     # A request, a message or a peer
     *("admin request failed", "command failed", "client closed: it does not take its answers"),
-    *("library cannot be loaded", "export is incomplete", "save ignored", "backend has other keys"),
+    *("library cannot be loaded", "export is incomplete", "backend has other keys"),
     *("a replica has voted twice", "peer message refused", "gray failure", "messages missed"),
     # The start
     *("no audit log", "protocol failed to load", "tracing option ignored", "waiting for the backend"),
-    *("messages need transactions", "quota is unknown"),
+    *("messages need transactions", "quota is unknown", "expect-data is missing"),
+    "waiting to raise the data format",
     # Work that continues with a slower method
     "expiry index is unusable",
     # Work that is done

@@ -38,6 +38,7 @@ RETRIES = (
     "timed out waiting for", "too many clients that", "too many commands are", "too many large replies",
     "too many logins are", "too many other metadata", "too many short-lived clients",
     "… metadata changes are", "…: nothing was done;", "the leader has not learned",
+    "a transaction of the batch", "the pipeline stalled", "the shards of this index",
 )  # fmt: skip
 """These concern one request or client, or end with the load or the change that causes them."""
 PASSING = ("INDETERMINATE", *(f"TRYAGAIN {text}" for text in RETRIES))
@@ -52,6 +53,7 @@ LASTING = {
         *("CLUSTERDOWN no quorum", "CLUSTERDOWN this node cannot reach", "CLUSTERDOWN this node cannot read"),
         *("CLUSTERDOWN this node is not a replica", "CLUSTERDOWN this node's replica", "CLUSTERDOWN …"),
         "TRYAGAIN keyspaces in this node's configuration",
+        *("CLUSTERDOWN timed out waiting for storage", "CLUSTERDOWN no answer within the deadline"),
     ),
     Refusal.DISK: ("MISCONF this node cannot write to its disk",),
     Refusal.SCRIPT: ("BUSY comity is busy running a script",),
@@ -160,7 +162,7 @@ def test_refusal_is_reported_everywhere_until_it_ends(cause):
         assert Client(cluster).pipeline("SET q:a 1", within_ms=200) != [OK]
         assert ("keyspace-unavailable node 1" in alerts_of(host)) == is_problem
     assert readyz(host, "writes") == readyz(host, "writes&keyspace=q") == 503
-    # Unless this is set, the commands of earlier releases wait for the keyspace until they time out.
+    # Unless this is set, the tools wait for the keyspace until they time out.
     assert all(each["is_intended"] for each in host.status()["availability"].values()) == (cause in POLICIES)
     assert readyz(host) == (503 if cause in (Refusal.NODE, Refusal.REPLICAS) else 200)
     assert f'comity_unwritable_keyspaces{{cause="{cause}"}} 1' in render(host)

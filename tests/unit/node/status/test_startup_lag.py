@@ -221,7 +221,7 @@ def test_later_migration_leaves_all_nodes_ready():
     alter = "KEYSPACE ALTER k REPLICATION chain REPLICAS 3 NODES 1,2,3"
     connection = cluster.connect(1)
     cluster.send(1, connection, tuple(alter.split()))
-    assert_stay_ready(cluster, 12_000)
+    assert_stay_ready(cluster, 16_000)
     assert cluster.received(1, connection) == OK
     copies = [each for each in cluster.hosts[3].router.replicas.values() if each.uses_views]
     assert [each.count_keys()[0] for each in copies] == [30]

@@ -32,12 +32,9 @@ def healthy():
     return reports_of(cluster)
 
 
-@pytest.fixture(params=["this release", "earlier release"])
-def reports(request, healthy):
-    found = deepcopy(healthy)
-    for each in found if request.param == "earlier release" else ():
-        del each.cluster["absences"], each.cluster["newest_formats"]
-    return found
+@pytest.fixture
+def reports(healthy):
+    return deepcopy(healthy)
 
 
 def sight(report):
@@ -168,9 +165,15 @@ def test_finding_that_several_nodes_report_is_one_problem(reports):
 
 
 def test_unencrypted_node_is_reported_only_among_encrypted_ones(reports):
-    reports[0].status["encrypted"] = True
-    del reports[2].status["encrypted"]
+    reports[0].status["encrypted"] = reports[2].status["encrypted"] = True
     assert list(problems(reports)) == [("unencrypted", "node 2")]
+
+
+def test_backup_with_an_open_choice_degrades_the_cluster(reports):
+    for each in reports:
+        sight(each).update(backup={"newest_ms": 1, "age_ms": 1, "open_choices": "pass --unencrypted"})
+    assert list(problems(reports)) == [("backup-choice", "cluster")]
+    assert judge(reports).state == "degraded"
 
 
 def test_clock_skew_is_reported_but_slow_reply_is_not():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 
 import pytest
+from tests.support.alone import alone
 
 from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node.runtime.turn import WalWrite
@@ -42,6 +43,7 @@ def started_wal() -> tuple[WriteAheadLog, Disk]:
 
 
 @pytest.mark.parametrize("byte", [b"x", b"\0"], ids=["plain", "masked"])
+@alone
 def test_large_record_is_freed_while_its_frame_is_built(byte: bytes) -> None:
     (journal, disk), size = started_wal(), 1 << 20
     tracemalloc.start()

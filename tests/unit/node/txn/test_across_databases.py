@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.commands import two_phase
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_ENTRY_FORMATS, WITH_GROUP_LOCKS
 
 SAME = "ERR source and destination objects are the same"
 OUT_OF_RANGE = "ERR DB index is out of range"
@@ -111,8 +111,8 @@ def test_flushdb_in_a_script_empties_only_the_selected_database(cluster, client)
     assert sizes(cluster) == [4, 4, 0, 4]
 
 
-def test_flushall_in_a_script_spares_named_keyspaces(cluster, client):
-    assert client("KEYSPACE CREATE named") == OK
+def test_flushall_in_a_script_spares_marked_keyspaces(cluster, client):
+    assert client("KEYSPACE CREATE named SPAREDFROM all") == OK
     assert client.pipeline("SET named:k 1", "SET k 1") == [OK, OK]
     script = "redis.call('FLUSHALL') return redis.call('MGET', KEYS[1], KEYS[2])"
     assert evaluate(client, script, 2, "k", "named:k") == [None, b"1"]
@@ -128,8 +128,8 @@ def test_transaction_combines_a_flush_with_move(cluster, client):
 @pytest.mark.parametrize(
     ("command", "entry_format", "blocked"),
     [
-        (b"FLUSHDB", WITH_DATABASES, (True, True)),
-        (b"DBSIZE", WITH_DATABASES, (False, True)),
+        (b"FLUSHDB", WITH_GROUP_LOCKS, (True, True)),
+        (b"DBSIZE", WITH_GROUP_LOCKS, (False, True)),
         (b"FLUSHDB", WITH_ENTRY_FORMATS, (False, False)),
     ],
 )

@@ -7,6 +7,7 @@ from tests.support.replies import parse_replies
 from tests.support.scripts import send_together
 
 from comity.node import NodeLimits
+from comity.node.txn.execute import fetched
 from comity.units import MILLISECOND_NS
 
 KEYS = ("k:a", "k:b", "k:c", "k:d")
@@ -73,9 +74,9 @@ def test_distant_nodes_take_turns(commands):
 
 
 @pytest.mark.slow
-def test_time_in_an_advancing_queue_does_not_count():
+def test_time_in_an_advancing_queue_does_not_count(monkeypatch):
+    monkeypatch.setattr(fetched, "MAX_BATCH_NS", -1)  # The scripts run one by one.
     cluster = sharded(30, bounds=NodeLimits(request_deadline_ns=1500 * MILLISECOND_NS))
-    assert Client(cluster)("CONFIG SET notify-keyspace-events KA") == OK  # The scripts run one by one.
     cluster.run(300)
     load = Load(cluster, [(1, SCRIPT)] * 24 + [(2, SCRIPT)])
     load.run(600, repeats=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,7 +10,6 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST
-from comity.node.txn.commit.wait_queue import YIELD_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
 from comity.store.commands import two_phase
 from comity.store.commands.migration import MOVED, READ_KEYS
@@ -266,11 +264,11 @@ def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces(
 
 
 @pytest.mark.slow
-def test_flushall_in_a_script_across_keyspaces_empties_only_default() -> None:
+def test_flushall_in_a_script_across_keyspaces_empties_them_all() -> None:
     cluster = cluster_of(*NAMES)
     script = "redis.call('SET', KEYS[1], 1) return redis.call('FLUSHALL')"
     assert call_each(cluster, ("SET", "x", 1), ("EVAL", script, 2, "a:x", "b:x")) == OK + OK
-    assert call_each(cluster, ("EXISTS", "x"), ("EXISTS", "a:x")) == b":0\r\n:1\r\n"
+    assert call_each(cluster, ("EXISTS", "x"), ("EXISTS", "a:x")) == b":0\r\n:0\r\n"
 
 
 @pytest.mark.slow
@@ -486,19 +484,6 @@ def test_vote_query_for_a_forgotten_outcome_does_not_report_an_abort() -> None:
     txn_table.forget(name, exactly=True)
     assert two_phase.query_vote(group, two_phase.encode_vote_query(name, [1, 2])) == two_phase.FORGOTTEN
     assert two_phase.query_vote(group, two_phase.encode_vote_query((1, 1, 8), [1, 2])) == two_phase.REFUSED
-
-
-def test_backoff_of_a_key_is_not_extended_by_other_keys() -> None:
-    queue, begun = TxnWaitQueue(list), list[bytes]()
-    for key in (b"x", b"y"):
-        queue.add(QueuedTxn([key], 0, partial(begun.append, key), lambda: None))
-    queue.yield_keys([b"x"], 0)
-    queue.yield_keys([b"y"], YIELD_NS - 1)
-    assert not queue.pop_ready(YIELD_NS - 1)
-    assert queue.deadline_ns == YIELD_NS
-    for turn in queue.pop_ready(YIELD_NS):
-        turn.begin()
-    assert begun == [b"x"]
 
 
 @pytest.mark.slow

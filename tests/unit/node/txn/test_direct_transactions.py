@@ -246,7 +246,7 @@ def test_transaction_waits_for_the_end_of_a_pause(mode, last):
     assert client("SET n 0") == OK
     assert is_direct(client, "INCR n")
     assert client.receive(3)[-1] == [1]
-    assert Client(cluster)(f"CLIENT PAUSE 200 {mode}") == OK
+    assert Client(cluster).pipeline("COMITY.SCOPE NODE", f"CLIENT PAUSE 200 {mode}") == [OK, OK]
     early = client.pipeline("MULTI", "INCR n", last, within_ms=100)
     assert Client(cluster, 2)("GET n") == b"1"
     assert early + client.receive(3 - len(early)) == [OK, QUEUED, [2]]

@@ -7,7 +7,13 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started
 from tests.unit.node.txn.forms import multi, prepare, script, single_node
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_CROSS_SHARD_RECEIPTS, WITH_GROUP_LOCKS, Formats
+from comity.formats.versions import (
+    FIRST,
+    FLOOR,
+    SUPPORTED,
+    WITH_SPARED_KEYSPACES,
+    Formats,
+)
 from comity.node.txn.execute import on_view
 from comity.node.txn.lua import long_scripts
 from comity.store.limits import MAX_ELEMENTS, ReplicatedLimits, StoreLimits
@@ -127,23 +133,19 @@ def test_scan_limit_of_a_request_rises_with_the_element_setting_and_never_falls(
 @pytest.mark.parametrize("seed", range(4))
 def test_retry_of_a_transaction_after_a_reshard_is_replayed_in_each_format(seed):
     rng, keys = random.Random(seed), [f"k:{number}" for number in range(6)]
-    newest = (WITH_GROUP_LOCKS, WITH_CROSS_SHARD_RECEIPTS - 1, WITH_CROSS_SHARD_RECEIPTS, SUPPORTED.newest)
+    newest = (FLOOR, SUPPORTED.newest)
     shards, cluster_format = rng.sample(range(1, 5), 2), newest[seed % len(newest)]
     client = single_node(f"KEYSPACE CREATE k SHARDS {shards[0]}", formats=Formats(FIRST, cluster_format))
-    prepare(client, "CONFIG SET flushall-keyspaces yes")
+    if cluster_format < WITH_SPARED_KEYSPACES:
+        prepare(client, "CONFIG SET flushall-keyspaces yes")
     committed = []
     for number, extra in enumerate(rng.sample(["PING", "FLUSHDB", "FLUSHALL", "DBSIZE", "MGET k:0 n"], 5)):
         writes = [f"INCR {key}" for key in ("n", *rng.sample(keys, rng.randint(1, 3)))]
         commands = ["MULTI", *writes, extra, f"CLIENT ONCE c{number} 1 EXEC"]
-        before = client(["MGET", "n", *keys])
-        if isinstance(reply := client.pipeline(*commands)[-1], list):
-            committed.append((commands, reply))
-        else:
-            assert cluster_format < WITH_CROSS_SHARD_RECEIPTS, reply
-            assert "cannot be in a transaction with CLIENT ONCE" in reply
-            assert client(["MGET", "n", *keys]) == before
+        reply = client.pipeline(*commands)[-1]
+        assert isinstance(reply, list), reply
+        committed.append((commands, reply))
     prepare(client, *[f"SET {key} 100" for key in ("n", *keys)], f"KEYSPACE ALTER k SHARDS {shards[1]}")
-    assert committed
     for commands, reply in committed:
         assert client.pipeline(*commands)[-1] == reply, commands
     assert client(["MGET", "n", *keys]) == [b"100"] * 7

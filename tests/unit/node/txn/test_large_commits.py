@@ -4,6 +4,7 @@ import tracemalloc
 
 import pytest
 from tests.support import memory_cluster
+from tests.support.alone import alone
 from tests.support.memory_client import OK, Client, started
 
 from comity.formats import wal
@@ -35,6 +36,7 @@ def client(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["MOVE list 1", "COPY list list DB 1"])
+@alone
 def test_log_entry_is_the_only_lasting_copy_of_a_prepare(client, monkeypatch, command):
     """Its WAL record and later the vote's effects are others. Encoding reserves up to half as much again."""
     held, freed = {}, []

@@ -20,7 +20,11 @@ def test_move_and_copy_notify_their_own_events():
     assert events("MOVE s 1") == [b"0__:s move_from", b"1__:s move_to"]
     assert events("COPY l m DB 1") == [b"1__:m copy_to"]
     assert events("MOVE l 1") == [b"0__:l move_from", b"1__:l move_to"]
-    assert events("MULTI", "MOVE t 1", "SET t new", "EXEC") == [b"0__:t set", b"1__:t move_to"]
+    assert events("MULTI", "MOVE t 1", "SET t new", "EXEC") == [
+        b"0__:t move_from",
+        b"0__:t set",
+        b"1__:t move_to",
+    ]
     one = Client(cluster, database=1)
     assert one.pipeline("GET s", "LRANGE l 0 -1", "LRANGE m 0 -1") == [b"v", [b"a", b"b"], [b"a", b"b"]]
     assert 0 < one("TTL s") <= 100

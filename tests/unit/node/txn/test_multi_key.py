@@ -1,12 +1,13 @@
-"""MGET, EXISTS, TOUCH, DEL and UNLINK across shards are atomic, and are refused no more than their parts."""
+"""MGET, JSON.MGET, EXISTS, TOUCH, DEL, UNLINK and KEYS are atomic across shards."""
 
 from itertools import count
 
 import pytest
+from tests.support.delayed_cluster import DelayedCluster
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import Cluster
 from tests.support.settling import run_until_settled
 
-from comity.node.txn.route import multi_key
 from comity.store.commands import two_phase
 from comity.store.state.deletions import Deletions
 
@@ -21,8 +22,8 @@ def mset(value):
     return ["MSET", *(word for key in KEYS for word in (key, value))]
 
 
-def sharded(layout=""):
-    cluster = started()
+def sharded(layout="", kind=Cluster):
+    cluster = started(kind=kind)
     client = Client(cluster)
     assert client(f"KEYSPACE CREATE k SHARDS 4 {layout}") == OK
     run_until_settled(cluster)
@@ -99,19 +100,52 @@ def test_weaker_level_reads_without_a_majority():
     assert client(["COMITY.AT", "eventual", *MGET], within_ms=10) == ONES
 
 
-def test_too_many_keys_run_in_parts(monkeypatch):
-    monkeypatch.setattr(multi_key, "MAX_KEYS", 7)
-    monkeypatch.delattr(multi_key, "Transaction")
-    _, client = sharded()
-    assert client.pipeline(MGET, DEL) == [ONES, 8]
+def test_documents_are_read_at_one_instant():
+    cluster, client = sharded("REPLICAS 1")
+
+    def replace(turn):
+        return ["JSON.MSET", *(word for key in KEYS for word in (key, "$", turn))]
+
+    assert client.pipeline(DEL, replace(0)) == [8, OK]
+    _, *reads = race(
+        cluster, [(1, replace), *((node, lambda _: ["JSON.MGET", *KEYS, "$"]) for node in (2, 3))], 30
+    )
+    assert all(len(each) == len(KEYS) and len(set(each)) == 1 for replies in reads for each in replies)
+
+
+@pytest.mark.parametrize("beside", [None, "REPLICATION gossip"])
+@pytest.mark.parametrize("read", [["KEYS", "*"], ["JSON.MGET", *KEYS, "$"]], ids=lambda read: read[0])
+def test_key_that_is_renamed_during_a_read_is_found_once(read, beside):
+    cluster, client = sharded("REPLICAS 1", DelayedCluster)
+    table, held = cluster.hosts[1].router.tables[0], cluster.hosts[1].router.replicas
+    by_nearness = {table.route_key(key.encode()).number in held: key for key in KEYS}
+    assert client.pipeline(DEL, ["JSON.SET", by_nearness[True], "$", 1]) == [8, OK]
+    if beside:
+        assert client(f"KEYSPACE CREATE weak {beside}") == OK
+        run_until_settled(cluster)
+        assert client("SET weak:key 1") == OK
+    cluster.distant, cluster.one_way_ms, writer = {1}, 10, Client(cluster, 2)
+    writer.send(*(["RENAME", by_nearness[turn % 2 == 0], by_nearness[turn % 2 == 1]] for turn in range(12)))
+    others = [b"weak:key"] if beside and read[0] == "KEYS" else []
+    for _ in range(8):
+        found = sorted(filter(None, client(read)))
+        assert (len(found), found[1:]) == (1 + len(others), others)
+        cluster.run(6)
+    assert writer.receive(12) == [OK] * 12
+
+
+def test_listing_of_unchanged_names_locks_nothing(monkeypatch):
+    cluster, reader = sharded()
+    monkeypatch.setattr(cluster.hosts[1].coordinator, "begin", lambda _: pytest.fail("the listing locks"))
+    Client(cluster, 2).send(*(["INCR", key] for key in KEYS))
+    assert sorted(reader("KEYS *")) == [key.encode() for key in KEYS]
 
 
 @pytest.mark.parametrize("prefix", [[], ["COMITY.AT", "linearizable"]])
-def test_removal_that_a_limit_of_transactions_stops_runs_in_parts(prefix, monkeypatch):
+def test_removal_that_a_limit_of_transactions_stops_removes_nothing(prefix, monkeypatch):
     _, client = sharded()
     monkeypatch.setattr(two_phase, "_work_limit_error", lambda _: b"-ERR a transaction cannot do that\r\n")
-    assert client(mset(2)) == "ERR a transaction cannot do that"
-    assert client.pipeline([*prefix, *DEL], MGET) == [8, [None] * 8]
+    assert client.pipeline([*prefix, *DEL], MGET) == ["ERR a transaction cannot do that", ONES]
 
 
 def test_removal_at_maxmemory_makes_room_for_the_next_write():

@@ -103,6 +103,7 @@ def test_evalsha_runs_a_script_that_its_transaction_loads(cluster):
         [("FUNCTION", "FLUSH"), ("FCALL", "seven", 0)],
         [("AUTH", "user", "password"), ("GET", "a")],
         [("HELLO", 3), ("GET", "a")],
+        [("CONFIG", "SET", "timeout", 0, "Notify-Keyspace-Events", "KA"), ("SET", "a", "b")],
         [("CONFIG", "NONSENSE")],
         [("SCRIPT", "LOAD")],
     ],

@@ -9,7 +9,6 @@ from comity.client.call import Call
 from comity.client.commands import CommandRouter
 from comity.client.request_ids import RequestIds
 from comity.client.topology import ClusterTopology
-from comity.formats.versions import SUPPORTED, WITH_TRANSACTION_SESSIONS, Formats
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 SHARED = "app~comity-txn"
@@ -83,18 +82,20 @@ def test_client_may_count_from_1_in_a_new_keyspace():
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("commands", SHAPES.values(), ids=SHAPES)
 @pytest.mark.parametrize("name", ["app", SHARED])
-def test_retry_across_finalize_runs_once(name, commands, shards):
-    cluster = started(1, formats=Formats(SUPPORTED.oldest, WITH_TRANSACTION_SESSIONS - 1))
+def test_retry_of_a_transaction_stored_before_format_14_runs_once(name, commands, shards, monkeypatch):
+    cluster = started(1)
     change(cluster, f"KEYSPACE CREATE k SHARDS {shards}")
-    first = transaction(Client(cluster), 1, *commands, name=name)
+    with monkeypatch.context() as patch:  # Each had its own session, and went through two-phase commit.
+        patch.setattr("comity.node.txn.route.request_ids._SUFFIX", b"none")
+        patch.setattr("comity.node.txn.route.direct.DirectTransactions._admits_once", lambda *_: False)
+        patch.setattr("comity.node.txn.route.exec.ExecRouter._can_log_once", lambda *_: False)
+        first = transaction(Client(cluster), 1, *commands, name=name)
     assert [*machine_of(cluster, b"k:0").context.clients.rows] == [name.encode() + b"\x001"]
-    cluster.formats = SUPPORTED
     cluster.kill(1)
     cluster.start(1)
     cluster.elect()
     cluster.run(200)
     client = Client(cluster)
-    assert client("COMITY.FINALIZE") == SUPPORTED.newest
     assert transaction(client, 1, *commands, name=name) == first
     assert client("GET k:0") == b"1"
 

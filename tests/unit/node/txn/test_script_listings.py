@@ -11,11 +11,12 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.replies import parse_replies
 from tests.support.scripts import call, clients, evaluate, send_together
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, WITH_KEY_SET_STAMPS, Formats
+from comity.formats.versions import SUPPORTED
 from comity.store import execution
 from comity.store.compat.glob import matcher
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_KEY_SET_STAMPS
 from comity.store.scripts import listings
 from comity.store.scripts.effects import are_current
 from comity.store.scripts.listings import Listing, decode_listed_keys, encode_list_keys
@@ -74,9 +75,8 @@ def test_only_one_of_three_concurrent_scripts_finds_no_key(cluster, count, datab
 
 @pytest.mark.slow_after_first
 @each_command
-@pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
-def test_read_only_script_on_a_lagging_follower_sees_an_acknowledged_key(count, newest_format):
-    cluster = started(formats=Formats(FIRST, newest_format))
+def test_read_only_script_on_a_lagging_follower_sees_an_acknowledged_key(count):
+    cluster = started()
     leader = cluster.elect()
     writer, reader = clients(cluster, leader, leader % 3 + 1)
     cluster.cut.add((leader, reader.node))
@@ -130,18 +130,19 @@ def test_listing_that_cannot_be_atomic_is_rejected_without_effect():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
-def test_listing_leaves_out_the_keyspaces_that_a_script_cannot_use(newest_format):
-    client = Client(started(formats=Formats(FIRST, newest_format)))
-    for options in ("carts REPLICATION quorum", "cache REPLICATION primary-backup OPTION mode async", "jobs"):
+@pytest.mark.parametrize("mode", ["quorum", "primary-backup OPTION mode async"])
+def test_listing_fails_if_it_covers_a_keyspace_that_a_script_cannot_use(mode):
+    client = Client(started())
+    for options in (f"carts REPLICATION {mode}", "jobs"):
         assert client(f"KEYSPACE CREATE {options}") == OK
     client.cluster.run(1000)
-    assert client.pipeline(*[f"SET {key} 1" for key in ("k", "carts:k", "cache:k", "jobs:k")]) == [OK] * 4
-    text = "return {redis.call('DBSIZE'), unpack(redis.call('KEYS', '*'))}"
-    for key in (b"k", b"jobs:k", b"cache:k"):
-        expected = [b"jobs:k", b"k"] if newest_format == 10 and key != b"cache:k" else [key]
-        count, *keys = evaluate(client, text, key)
-        assert (count, sorted(keys)) == (len(expected), expected)
+    assert client.pipeline(*[f"SET {key} 1" for key in ("k", "carts:k", "jobs:k")]) == [OK] * 3
+    for key in (b"k", b"jobs:k", b"carts:k"):
+        for listing in ("'DBSIZE'", "'KEYS', '*'"):
+            reply = evaluate(client, f"return redis.call({listing})", key)
+            assert "keyspace 'carts'" in reply
+            assert "nothing was done" in reply
+    assert evaluate(client, "return redis.call('KEYS', 'jobs:*')", b"k") == [b"jobs:k"]
 
 
 def overlay_above(keys):

@@ -6,10 +6,10 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import WITH_DATABASES
 from comity.node.txn.commit import one_group
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_SCRIPT_CLOCKS
 from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.scripts.effects import ANY_DELETION, encode_effects
 from comity.store.scripts.overlay import Overlay
@@ -153,7 +153,7 @@ def test_pipelined_script_is_checked_against_the_acl(cluster):
 
 
 @pytest.mark.parametrize(
-    ("version", "reply"), [(WITH_DATABASES - 1, b"*-1\r\n"), (WITH_DATABASES, b"+OK\r\n")]
+    ("version", "reply"), [(WITH_SCRIPT_CLOCKS - 1, b"*-1\r\n"), (WITH_SCRIPT_CLOCKS, b"+OK\r\n")]
 )
 def test_read_of_a_missing_key_ignores_deletions_only_in_the_new_format(version, reply):
     effects = encode_effects([(b"k", 0, ANY_DELETION)], [[b"SET", b"k", b"new"]], 1)

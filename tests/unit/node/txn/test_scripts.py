@@ -7,8 +7,6 @@ from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import Formats
-
 TRANSFER = """
 local from = tonumber(redis.call('GET', KEYS[1]) or 0)
 if from < tonumber(ARGV[1]) then return redis.error_reply('POOR not enough') end
@@ -33,35 +31,28 @@ def evaluate(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> by
     return cluster.call(node, ("EVAL", text, *(rest or (0,))), within_ms=500)
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("newest", "replies"),
-    [(10, ("15", "0.10000000000000001", "9 1 5", "ERR no job")), (11, ("15", "0.1", "5 2 8", "no job"))],
-)
-def test_library_results_change_only_with_format_11(newest: int, replies: tuple[str, ...]) -> None:
+def test_libraries_convert_numbers_and_errors_as_in_redis() -> None:
     text = """return {
       tostring((struct.unpack('d', struct.pack('d', ARGV[1])))), redis.call('ECHO', 0.1),
       #cmsgpack.pack(1.5) .. ' ' .. bit.tobit(1.5) .. ' ' .. struct.size('!bi'),
       redis.error_reply('no job').err
     }"""
-    assert evaluate(started(1, formats=Formats(1, newest)), text, 0, 15) == encode(replies)
+    assert evaluate(started(1), text, 0, 15) == encode(("15", "0.1", "5 2 8", "no job"))
 
 
 @pytest.mark.parametrize(
-    ("text", "old", "new"),
+    ("text", "reply"),
     [
-        ("return {'' .. struct.size('bc5')}", "1", "6"),
-        ("return {table.concat({cmsgpack.unpack_limit('AB', 0)}, ' ')}", "0", "65 66"),
+        ("return {'' .. struct.size('bc5')}", "6"),
+        ("return {table.concat({cmsgpack.unpack_limit('AB', 0)}, ' ')}", "65 66"),
         (
             "cjson.encode_sparse_array(true, 1, 1) return {cjson.encode({[3] = 1})}",
-            "[null,null,1]",
             '{"3":1}',
         ),
     ],
 )
-def test_library_options_take_effect_only_with_format_11(text: str, old: str, new: str) -> None:
-    for newest, reply in ((10, old), (11, new)):
-        assert evaluate(started(1, formats=Formats(1, newest)), text) == encode((reply,))
+def test_library_options_take_effect(text: str, reply: str) -> None:
+    assert evaluate(started(1), text) == encode((reply,))
 
 
 def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:

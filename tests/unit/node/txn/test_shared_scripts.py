@@ -17,7 +17,7 @@ SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.soak) for seed in ran
 
 @pytest.fixture
 def world():
-    return SharedProcesses(version=15)
+    return SharedProcesses()
 
 
 def script(number, padding=0):
@@ -70,7 +70,7 @@ def check_use(rng, process, number):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_loaded_script_works_at_once_at_every_process_while_they_come_and_go(seed):
-    rng, world = random.Random(seed), SharedProcesses((POSTGRESQL, ETCD)[seed % 2], version=15)
+    rng, world = random.Random(seed), SharedProcesses((POSTGRESQL, ETCD)[seed % 2])
     world.start(2)
     for number in range(30):
         loader, text = rng.choice(world.running), script(number)
@@ -207,7 +207,7 @@ def test_pipeline_of_loads_on_a_slow_backend_outlasts_the_deadline(world):
 def test_storage_is_bounded_and_keeps_the_latest_loaded_scripts(kind, monkeypatch):
     monkeypatch.setattr(script_rows, "MAX_SCRIPTS", 20)
     monkeypatch.setattr(script_rows, "MAX_BYTES", 4000)
-    world = SharedProcesses(kind, version=15)
+    world = SharedProcesses(kind)
     (process,) = world.start()
     ask(process, ("EVAL", script(99), 0))
     load(process, *map(script, range(20)), script(0), script(20))
@@ -232,19 +232,9 @@ def test_damaged_rows_run_nothing_and_are_replaced(world):
 
 @pytest.mark.parametrize(("kind", "padding"), [(BASIC, 0), (POSTGRESQL, 70_000)])
 def test_script_that_the_driver_cannot_store_stays_in_its_process(kind, padding):
-    world = SharedProcesses(kind, version=15)
+    world = SharedProcesses(kind)
     (process,), began_ms = world.start(), world.now_ms
     load(process, text := script(1, padding))
     assert ask(process, evalsha(text), ("SCRIPT", "FLUSH"))[0] == 1
     assert not stored(world)
     assert world.now_ms - began_ms < 1000
-
-
-def test_scripts_are_stored_only_once_the_upgrade_is_finalized():
-    world = SharedProcesses(version=14)
-    (process,) = world.start()
-    load(process, script(1))
-    world.run(1000)
-    assert not stored(world)
-    ask(process, ("COMITY.FINALIZE",))
-    world.wait(lambda: stored(world) == {script(1)})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_STOPPED_CLOCKS, Formats
 from comity.node.txn.lua import long_scripts
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS
 
@@ -22,9 +21,9 @@ def _small_slices(monkeypatch):
     monkeypatch.setattr(long_scripts, "LONG_SCRIPT_LIMITS", limits)
 
 
-def sweeping(formats=SUPPORTED, is_indexed=False):
+def sweeping(is_indexed=False):
     """Return a cluster, a follower and its client, 50 ms into the second run of a script."""
-    cluster = started(formats=formats)
+    cluster = started()
     node = cluster.elect() % 3 + 1
     if is_indexed:
         cluster.call(node, ("FT.CREATE", "index", "PREFIX", 1, "h", "SCHEMA", "name", "TAG"))
@@ -46,11 +45,6 @@ def sweeping(formats=SUPPORTED, is_indexed=False):
 
 def lag_ms(cluster, node):
     return cluster.wall_ms - cluster.hosts[node].default.machine.stamp_ms
-
-
-def test_time_does_not_stop_before_the_upgrade_is_finalized():
-    cluster, node, _ = sweeping(Formats(FIRST, WITH_STOPPED_CLOCKS - 1))
-    assert lag_ms(cluster, node) < 25
 
 
 @pytest.mark.parametrize(

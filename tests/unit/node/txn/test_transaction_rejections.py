@@ -1,11 +1,10 @@
-"""A transaction beyond a limit, or beyond the cluster's format, gets a clear error and has no effect."""
+"""A transaction beyond a limit gets a clear error and has no effect."""
 
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import send_together
 from tests.unit.node.txn.forms import multi, prepare, script, single_node
 
-from comity.formats.versions import Formats
 from comity.node import NodeLimits
 from comity.node.txn.execute import fetched, on_view
 from comity.node.txn.route import watch
@@ -19,30 +18,6 @@ def assert_rejected(client, commands, error):
     assert isinstance(reply, str), (commands, reply)
     assert error in reply, commands
     assert client.pipeline("GET k", "GET a:k") == [None, None]
-
-
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize(
-    ("cluster_format", "commands", "error"),
-    [
-        (4, multi(*WRITES), "CROSSSLOT"),
-        (4, [script(*WRITES)], "CROSSSLOT"),
-        (4, ["WATCH k a:k"], "CROSSSLOT"),
-        (4, ["MULTI", "INCR k", f"{ONCE} EXEC"], "finalize"),
-        (8, multi(*WRITES, "FLUSHDB"), "a command on all keys"),
-        (9, multi("MSET k 1 a:k 1", "DBSIZE"), "a command on all keys"),
-        (10, ["MULTI", "MSET k 1 a:k 1", f"{ONCE} EXEC"], "cannot be in a transaction with CLIENT ONCE"),
-        (10, [f"{ONCE} MSET k 1 a:k 1"], "CROSSSLOT"),
-    ],
-)
-def test_transaction_that_older_nodes_cannot_run_is_rejected(cluster_format, commands, error):
-    assert_rejected(single_node("KEYSPACE CREATE a", formats=Formats(1, cluster_format)), commands, error)
-
-
-@pytest.mark.slow
-def test_script_in_a_transaction_needs_a_replica_in_format_4():
-    client = prepare(Client(started(2, formats=Formats(1, 4))), "KEYSPACE CREATE a REPLICAS 1 NODES 2")
-    assert_rejected(client, multi(script("INCR a:k")), "must run on a replica")
 
 
 @pytest.mark.slow

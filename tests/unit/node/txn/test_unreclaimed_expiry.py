@@ -106,11 +106,27 @@ def test_scripts_keep_committing_while_data_expires_steadily(client):
             assert client(script(read, f"INCR b:{read[0]}"), within_ms=20)[1] == done
 
 
-def test_script_commits_on_a_large_hash_with_an_expired_field(client):
+def fill_large(client):
     fill(client)
     client(["HSET", "a:hash", *[word for number in range(500) for word in (f"f{number}", "v" * 100)]])
+
+
+def test_script_commits_on_a_large_hash_with_an_expired_field(client):
+    fill_large(client)
     expire_one(client.cluster)
     assert client(script("HSET a:hash new v", KEYS, "INCR b:data")) == [1, [b"a:key2"], 1]
+
+
+def test_expired_field_of_a_large_hash_is_missing_for_scripts_and_commands(client):
+    fill_large(client)
+    expire_one(client.cluster)
+    reads = "HEXISTS a:hash 1", "HEXISTS a:hash 2", FIELDS
+    assert client(script(*reads, "INCR b:data")) == [0, 1, 501, 1]
+    assert client.pipeline("MULTI", *reads, "GET b:data", "EXEC")[-1] == [0, 1, 501, b"1"]
+    assert client(script("HINCRBY a:hash 1 7", "INCR b:data")) == [7, 2]
+    assert client.pipeline("HGET a:hash 1", "HTTL a:hash FIELDS 1 1", FIELDS) == [b"7", [-1], 502]
+    expire_one(client.cluster)
+    assert client.pipeline("RENAME a:hash b:hash", "HEXISTS b:hash 2", "HLEN b:hash") == [OK, 0, 501]
 
 
 def test_renamed_hash_keeps_only_its_unexpired_fields(client):
@@ -119,7 +135,7 @@ def test_renamed_hash_keeps_only_its_unexpired_fields(client):
     assert client.pipeline("RENAME a:hash b:hash", "HKEYS b:hash") == [OK, [b"2"]]
 
 
-def test_listing_script_in_a_backend_is_not_starved_by_expiry():
+def test_script_in_a_backend_runs_again_after_a_listed_key_expires():
     cluster = BackendCluster()
     cluster.elect()
     cluster.change(f"CREATE far {ENGINE}")
@@ -128,4 +144,4 @@ def test_listing_script_in_a_backend_is_not_starved_by_expiry():
     with validation_delayed(cluster):
         client.send(script("KEYS far:k*", "INCR far:count", key="far:count"))
         expire_one(cluster)
-    assert client.receive() == [[[b"far:key"], 1]]
+    assert client.receive() == [[[], 1]]

@@ -6,7 +6,6 @@ import pytest
 from tests.support.memory_client import Client, started
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import FIRST, Formats
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -164,14 +163,6 @@ def test_errors_that_redis_also_gives_do_not_abort_a_transaction():
     replies = run(client, wrapped("transaction", ["SETBIT list 1 1", "INCR counter"]))[-1]
     assert str(replies[0]).startswith("WRONGTYPE")
     assert replies[1] == 1
-
-
-@pytest.mark.parametrize(("newest", "counter"), [(9, b"2"), (8, None)])
-def test_script_is_whole_or_absent_before_finalize(newest, counter):
-    client = Client(filled_cluster(TIGHT, formats=Formats(FIRST, newest)))
-    (reply,) = run(client, wrapped("script", ["INCR counter", *["LREM list 0 x"] * 5, "INCR counter"]))
-    assert client("GET counter") == counter
-    assert reply == [1, 0, 0, 0, 0, 0, 2] if counter else reply.startswith("TRYAGAIN")
 
 
 @pytest.mark.parametrize(("entry_format", "length"), [(9, 2), (10, 0)])

@@ -134,7 +134,7 @@ def test_values_need_no_quotes():
     assert list(parse_changes(words, ["tls"]).values()) == [None, "7", 7, "1gb", ["a"], "1\nnode=2"]
 
 
-@pytest.mark.parametrize("value", [None, True, 'x"\n', [1.5]])
+@pytest.mark.parametrize("value", [None, True, 'x"\n', [1.5], {"x": {"y": 1}}])
 @pytest.mark.parametrize(
     "table", ["t.a = 1\nt.b = 2", "t = {a = 1, b = 2}", "[t]\na = [\n1]\nb = 2\n[u]\na = 1", "[t]\nb = 2"]
 )

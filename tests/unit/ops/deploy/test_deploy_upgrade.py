@@ -18,7 +18,7 @@ from tests.support.upgrade_hosts import (
     World,
 )
 
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FLOOR, SUPPORTED
 from comity.node.runtime.messages.backup import Progress
 from comity.ops.deploy import programs, startup, upgrade
 from comity.ops.deploy.deployment import Node
@@ -42,7 +42,7 @@ def test_upgrade_restarts_followers_then_the_leader_then_the_backup_and_does_not
         "comity on host1",
         "comity-backup on host2",
     ]
-    assert world.format == 11
+    assert world.format == FLOOR
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
@@ -79,12 +79,47 @@ def test_node_that_does_not_come_back_stops_the_upgrade_and_a_later_one_keeps_th
 def test_finalizing_asks_and_rules_out_older_releases(world):
     assert "cannot be undone" in plan_upgrade(world, B, finalize=True).losses[0]
     world.upgrade(B, finalize=True)
-    assert world.format == 12
+    assert world.format == FLOOR + 1
     assert not plan_upgrade(world, None, finalize=True).losses
     with pytest.raises(CommandError, match="is finalized"):
         plan_rollback(world)
-    with pytest.raises(CommandError, match="reads only up to 11"):
+    with pytest.raises(CommandError, match=f"reads only up to {FLOOR}"):
         world.upgrade(A)
+    assert world.running() == {B}
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_upgrade_says_when_it_will_be_finalized_and_respects_a_hold(world, is_held):
+    world.upgrade_status = {"left_s": 86_400, "is_held": is_held}
+    world.run(plan := plan_upgrade(world, B, finalize=False))
+    assert ("finalizes itself in 24 h" in plan.result) != is_held
+    assert f"comity upgrade {'resume' if is_held else 'hold'}" in plan.result
+    if is_held:
+        with pytest.raises(CommandError, match="on hold"):
+            plan_upgrade(world, None, finalize=True)
+
+
+@pytest.mark.parametrize("plan", [plan_rollback, lambda world: plan_upgrade(world, A, finalize=False)])
+def test_return_to_the_older_release_postpones_a_finalization_that_is_near(world, monkeypatch, plan):
+    world.upgrade(B)
+    world.upgrade_status, restart = {"left_s": 1}, world.restart
+
+    def restart_late(host, service):
+        assert world.upgrade_status["left_s"] > 3600
+        restart(host, service)
+
+    monkeypatch.setattr(world, "restart", restart_late)
+    world.run(plan(world))
+    assert world.running() == {A}
+
+
+def test_rollback_stops_no_node_if_the_upgrade_was_finalized_after_its_plan(world):
+    world.upgrade(B)
+    world.upgrade_status = {"left_s": 1}
+    plan = plan_rollback(world)
+    world.format = FLOOR + 1
+    with pytest.raises(CommandError, match="finalized meanwhile"):
+        world.run(plan)
     assert world.running() == {B}
 
 
@@ -184,7 +219,8 @@ def test_stopped_backup_stays_stopped(world):
 def test_this_release_can_describe_itself_to_others():
     with contextlib.redirect_stdout(io.StringIO()) as output:
         exec(f"import comity.server.node, comity.backup.service\n{programs.DESCRIBE}", {})
-    assert json.loads(output.getvalue())["format"] == SUPPORTED.newest
+    described = json.loads(output.getvalue())
+    assert (described["floor"], described["format"]) == (FLOOR, SUPPORTED.newest)
 
 
 @pytest.mark.parametrize("names", [[], ["redis-5-py3-none-any.whl"], ["comity-1-py3-none-any.whl"]])

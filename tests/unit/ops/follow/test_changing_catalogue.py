@@ -13,6 +13,7 @@ from tests.support.memory_client import Client, started
 
 from comity.backup.archive import Archive
 from comity.ops.follow import between_clusters
+from comity.ops.follow import follower as follower_module
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.requests import Ending
 from comity.ops.follow.segments.from_target import TargetOrigin
@@ -37,6 +38,8 @@ HISTORIES = {
     "CREATE k REPLICATION paxos",
     "option": "CREATE k REPLICATION primary-backup OPTION mode async; follow; DROP k DELETE; "
     "CREATE k REPLICATION primary-backup; CONFIG SET k:comity-changes yes",
+    "marks": "CREATE k SPAREDFROM all; CREATE j; follow; CONFIG SET j:comity-spared-from flushdb; "
+    "CONFIG SET k:comity-spared-from none; CREATE i SPAREDFROM all",
     "dropped database": "CREATE :db2 REPLICATION gossip; follow; DROP :db2 DELETE",
 }
 
@@ -49,7 +52,7 @@ def state(client):
     }
     for name, *row in client("KEYSPACE LIST"):
         info = json.loads(client(("KEYSPACE", "INFO", name)))
-        found[name] = row, info["database"], info.get("partition") == "range"
+        found[name] = row, info["database"], info.get("partition") == "range", info["spared_from"]
     for number in range(3):
         client(("SELECT", number))
         keys = sorted(client("KEYS *"))
@@ -67,6 +70,8 @@ def check(clusters, tmp_path, monkeypatch):
         monotonic=lambda: clusters[1].now_ns / 1e9, sleep=lambda s: clusters[1].run(int(s * 1000))
     )
     monkeypatch.setattr(between_clusters, "time", clock)
+    monkeypatch.setattr(follower_module, "SIGN_OF_LIFE_S", 0)
+    monkeypatch.setattr(follower_module, "now_ms", backup.wall_ms)
 
     def by_hand(receive, _inbox):
         receivers.append(receive)
@@ -96,7 +101,8 @@ def check(clusters, tmp_path, monkeypatch):
         closing(SegmentSource(origin, pytest.fail, tmp_path, by_hand)) as source,
         closing(Target({"host": "host", "port": 1}, waiting=lambda _: clock.sleep(0.1))) as target,
     ):
-        duties = between_clusters.StandbyDuties(source, target, print, "primary", False)
+        consent = between_clusters.Consent(accepted=["--drop-siblings"])
+        duties = between_clusters.StandbyDuties(source, target, print, "primary", False, consent)
         follower = Follower(source, target, duties=duties)
         yield run
 
@@ -106,13 +112,12 @@ def test_standby_equals_its_primary_after_changes_that_depend_on_their_order(che
     assert check(HISTORIES[name].split("; ")) == []
 
 
-def test_follower_warns_of_siblings_when_they_appear_and_at_the_end(check, capsys):
+def test_standby_has_the_newest_sibling_if_the_others_may_be_dropped(check):
     steps = (
         "CREATE k REPLICATION quorum OPTION conflicts siblings; GET k:a; SET k:a 1; follow; "
-        "ALTER k PARTITION hash SHARDS 2; follow; SET k:a 2; follow; follow"
+        "ALTER k PARTITION hash SHARDS 2; follow; SET k:a 2; follow; ALTER k REPLICATION raft DROPSIBLINGS"
     )
     assert check(steps.split("; ")) == []
-    assert capsys.readouterr().out.count("only the newest sibling is copied, for 1 of its keys") == 2
 
 
 @pytest.mark.parametrize("seed", [18, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(18))])

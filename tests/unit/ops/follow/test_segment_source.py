@@ -21,7 +21,6 @@ from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import Changes, SourceLostKeysError, WritesNotBlockedError
-from comity.ops.transfer.report import NO_DATABASE
 from comity.store.state.probe_keys import make_probe_key
 
 
@@ -322,10 +321,11 @@ def test_block_that_is_lifted_before_the_last_point_fails_the_end(mirror):
         mirror.source.confirm_end()
 
 
-def test_external_keyspace_is_a_loss_under_any_selection_and_its_keys_are_unknown(mirror):
+def test_external_keyspace_is_named_and_its_keys_are_unknown(mirror):
     mirror.backup.do("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", "simulated://engine")
     mirror.backup.cluster.run(500)
-    assert [loss[:2] for loss in mirror.catch_up().losses] == [(NO_DATABASE, b"keyspace far")]
+    mirror.catch_up()
+    assert list(mirror.source.external_keyspaces()) == ["far"]
     names = (0, b"far:k"), (0, b"near:k"), (1, b"far:k")
     assert [mirror.source.is_external(*name) for name in names] == [True, False, False]
 

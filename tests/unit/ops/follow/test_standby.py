@@ -6,9 +6,11 @@ import json
 
 import pytest
 import redis
+from msgspec.structs import replace
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started
 
+from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS, Formats
 from comity.keyspaces.catalogue import Catalogue, WriteState
 from comity.node.auth.write_gate import STANDBY
 from comity.ops.follow import comity_block
@@ -285,7 +287,7 @@ def test_follower_that_died_before_its_claim_ends_only_its_own_block(meanwhile):
         return caller(admin)(*words)
 
     with pytest.raises(SystemExit):
-        Standby(dying, "east", False).claim()
+        Standby(dying, "east", False).claim(Catalogue())
     run(admin, *(f"COMITY.WRITES {each}" for each in meanwhile))
     with pytest.raises(StandbyError, match="writes are blocked"):
         claimed(admin, "east" if meanwhile else "west")
@@ -307,3 +309,20 @@ def test_user_of_the_standbys_own_backup_is_neither_changed_nor_deleted(has_back
         assert standby.mirror(catalogue(source)) == []
         assert (Client(admin.cluster)("AUTH backup here") == OK) == has_backup
         assert (admin("ACL LIST") == source("ACL LIST")) != has_backup
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_finalized", [False, True])
+def test_standby_copies_a_source_whose_keyspaces_ignore_settings(is_finalized):
+    earlier = Formats(1, WITH_PARTIAL_NOTIFICATIONS - 1)
+    source, admin = Client(started(1, formats=earlier)), Client(started(1))
+    if not is_finalized:
+        admin = Client(started(1, formats=earlier))
+    run(source, "KEYSPACE CREATE cache REPLICATION gossip", "KEYSPACE CREATE :db1 REPLICATION quorum")
+    # An earlier release has accepted these.
+    ignored = {"notify-keyspace-events": "AKE", "maxmemory": "5000000", "cache:maxmemory": "1000000"}
+    stored = catalogue(source)
+    standby = claimed(admin)
+    assert standby.mirror(replace(stored, settings=stored.settings | ignored)) == []
+    assert (admin("KEYSPACE LIST"), standby.promote(5)) == (source("KEYSPACE LIST"), [])
+    assert [setting(admin, name) for name in ("notify-keyspace-events", "maxmemory")] == ["AKE", "5000000"]

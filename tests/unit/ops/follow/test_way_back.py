@@ -25,6 +25,7 @@ def test_way_back_names_all_addresses_and_the_marker_fits_each(monkeypatch):
     options = FollowOptions(f"{OLD}/5", NEW, "*", 5, {5: 0}, "", "", "", "", False, False)
     first, second = (_marker(options, servers_at(n), SimpleNamespace(servers=servers_at(3))) for n in (1, 2))
     assert shlex.split(first.way_back)[2:5] == [f"{NEW}/0", "--url", f"{OLD}/5"]
+    assert shlex.split(first.way_back)[-2:] == ["--database", "0"]
     assert first.lift_command == f"comity cutover --lift {OLD}"
     assert first.source.is_same(second.source)
 

@@ -14,7 +14,7 @@ from tests.support.memory_connections import MemoryConnections
 
 from comity.cli.partial_import import noting_partial_import
 from comity.ops.follow import sender
-from comity.ops.follow.between_clusters import StandbyDuties
+from comity.ops.follow.between_clusters import Consent, StandbyDuties
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.source import Changes
 from comity.ops.transfer import destination, target, target_links
@@ -55,7 +55,14 @@ class Site:
         return target.Target({"host": "host", "port": 1}, **options)
 
     def follow(self, opened):
-        duties = StandbyDuties(Mock(catalogue=lambda: None, warning=""), opened, print, "east", True)
+        duties = StandbyDuties(
+            Mock(catalogue=lambda: None, warning="", external_keyspaces=tuple),
+            opened,
+            print,
+            "east",
+            True,
+            Consent(),
+        )
         self.client("COMITY.WRITES BLOCK")
         assert self.client(("COMITY.WRITES", "CLAIM", duties._standby.handshake[2], "east")) == OK
         self.source.changes = Changes(everything=True)
@@ -79,7 +86,7 @@ class Site:
 
     def promote(self):
         """Return the exit code."""
-        done = run_in_process("promote", "--force", "--json")
+        done = run_in_process("promote", "--force", "--allow-loss", "--json")
         if done.returncode:
             fields = json.loads(done.stdout)
             named = fields["incomplete_keys"] + fields["rejected"]
@@ -229,6 +236,6 @@ def test_list_of_rejections_is_bounded(monkeypatch, source):
     for number in range(110):
         source.write("RPUSH", f"k:{number}", "a")
     site.interrupt(replace, None)
-    done = run_in_process("promote", "--force")
+    done = run_in_process("promote", "--force", "--allow-loss")
     assert (done.returncode, done.stderr.count("rejected: ")) == (1, 100)
     assert "possibly more" in done.stderr

@@ -17,7 +17,7 @@ KEYS = [b"a", b"b", b"c"]
 class Chain(logs.Cluster[ChainCore]):
     """A chain replication cluster, with no faults until a test injects them."""
 
-    codec, make, default_options = CODEC, ChainCore, ChainOptions()
+    codec, make, default_options = CODEC, ChainCore, ChainOptions(reads="lease")
 
 
 class FaultRun:

@@ -27,7 +27,7 @@ def remove_last_nodes(
 ) -> None:
     """Remove the last nodes from the chain without notifying them, while their clients keep reading."""
     faults = Faults(delay=(MS // 20, 2 * MS), slow=late, slow_delay=(2 * MS, 1500 * MS))
-    cluster = Chain(seed, nodes, ChainOptions(clock_drift_ppm=drift_ppm), faults=faults)
+    cluster = Chain(seed, nodes, ChainOptions(reads="lease", clock_drift_ppm=drift_ppm), faults=faults)
     for node in cluster.nodes.values():
         node.rate_ppm = -drift_ppm if node.number == nodes else drift_ppm
     stay, left = range(1, nodes - gone + 1), range(nodes - gone + 1, nodes + 1)

@@ -40,9 +40,9 @@ def test_position_gives_role_and_neighbours_in_view() -> None:
 
 
 def test_lease_wait_allows_for_worst_case_clock_drift() -> None:
-    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=0).lease_wait_ns == 600_000_000
-    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=200_000).lease_wait_ns == 900_000_000
-    assert ChainOptions(reads="confirm").lease_wait_ns == 0
+    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=0).longest_lease_ns == 600_000_000
+    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=200_000).longest_lease_ns == 900_000_000
+    assert ChainOptions().lease_wait_ns == 0
 
 
 def test_messages_round_trip_through_codec() -> None:

@@ -22,7 +22,6 @@ class Cluster(registers.Cluster[GossipCore]):
 
     codec, make = CODEC, GossipCore
     semantics, default_options = CrdtSemantics(), GossipOptions()
-    may_stage = True
     may_be_old_copy = False
 
     def __init__(
@@ -42,11 +41,7 @@ class Cluster(registers.Cluster[GossipCore]):
         super().__init__(seed, nodes, options, faults=faults)
 
     def context(self, node: Node) -> CoreContext:
-        return msgspec.structs.replace(
-            super().context(node),
-            may_stage_resync=lambda: self.may_stage,
-            may_be_old_copy=self.may_be_old_copy,
-        )
+        return msgspec.structs.replace(super().context(node), may_be_old_copy=self.may_be_old_copy)
 
     def set_clocks(self, node: Node) -> None:
         node.clock_ms = self.random.between(-self.skew_ms, self.skew_ms)

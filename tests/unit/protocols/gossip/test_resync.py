@@ -15,7 +15,8 @@ NIL, KEPT = b"$-1\r\n", b"$4\r\nkept\r\n"
 def in_transfer(*, staged: bool = True, seed: int = 1) -> Cluster:
     """Return a cluster in which nodes 1 and 2 have fetched a part of what node 3 wrote in a partition."""
     cluster = Cluster(seed, 3, TINY)
-    cluster.may_stage = staged
+    for number in () if staged else (1, 2):
+        cluster[number].can_stage = lambda: False
     cluster.do(1, "SET", "old", "kept")
     cluster.run(200 * MS)
     cluster.isolate(3)
@@ -120,15 +121,6 @@ def test_keyspace_recovers_when_source_of_unstaged_transfers_is_removed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
-def test_transfers_stay_causal_across_the_finalize(seed: int) -> None:
-    run = FaultRun(seed, **PLANS["absences"])
-    run.cluster.may_stage = False
-    run.cluster.after(700 * MS, lambda: setattr(run.cluster, "may_stage", True))
-    run.verify()
-
-
-@pytest.mark.slow
 def test_transfer_restarts_soon_if_its_source_skips_ahead_by_a_transfer_of_its_own() -> None:
     FaultRun(16, **PLANS["removals"], options=TINY, length_ms=1000).verify()
 
@@ -215,10 +207,9 @@ def test_new_replica_does_not_empty_those_whose_salvage_waits_for_an_unreachable
     assert converged(cluster).get(b"old") == b"kept"
 
 
-def readmitted_unawares(*, is_finalized: bool = True) -> Cluster:
+def readmitted_unawares() -> Cluster:
     """Return a cluster whose node 2 is cut off, and has missed its removal and the deletion of a key."""
     cluster = Cluster(1, 2, TINY)
-    cluster.may_stage = is_finalized
     cluster.do(1, "SET", "deleted", "v")
     cluster.run(200 * MS)
     cluster.add(3)
@@ -232,13 +223,8 @@ def readmitted_unawares(*, is_finalized: bool = True) -> Cluster:
     return cluster
 
 
-@pytest.mark.parametrize("finalizes_late", [False, True])
-def test_replica_that_skipped_views_still_waits_after_a_restart(finalizes_late: bool) -> None:
-    cluster = readmitted_unawares(is_finalized=not finalizes_late)
-    if finalizes_late:
-        assert {key[:1] for key in cluster.nodes[2].disk.durable} <= {b"k", b"m", b"d"}
-        cluster.may_stage = True
-        cluster.run(200 * MS)
+def test_replica_that_skipped_views_still_waits_after_a_restart() -> None:
+    cluster = readmitted_unawares()
     restart(cluster, 2)
     written = cluster.do(2, "SET", "new", "v")
     cluster.run(1000 * MS)
@@ -256,11 +242,8 @@ def test_confirmed_replica_serves_alone_after_a_restart() -> None:
     assert isinstance(cluster.do(2, "SET", "new", "kept"), Answered)
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("is_finalized", [False, True])
-def test_new_replica_that_was_cut_off_does_not_empty_those_that_have_reset(is_finalized: bool) -> None:
+def test_new_replica_that_was_cut_off_does_not_empty_those_that_have_reset() -> None:
     cluster = in_transfer(staged=False)
-    cluster.may_stage = is_finalized
     cluster.crash(3)
     for number in (1, 2):
         cluster[number].reset_replica(cluster.now_ns)

@@ -12,7 +12,7 @@ from tests.unit.protocols.gossip.cluster import MS, Cluster
 from comity.protocols.gossip import rollback
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.gossip.rollback import PEER_WAIT_NS, PeerWait
-from comity.replica import Answered, NodeId
+from comity.replica import EVENTUAL, Answered, NodeId, Refused
 
 WAIT_MS = PEER_WAIT_NS // MS
 
@@ -28,9 +28,9 @@ class Copied(Cluster):
         self.write("copied")
         self.copy = dict(self.nodes[1].disk.durable)
 
-    def write(self, *keys: str) -> None:
+    def write(self, *keys: str, level: str = "causal") -> None:
         for key in keys:
-            assert isinstance(self.do(1, "SET", key, "1", timeout_ms=2 * WAIT_MS), Answered)
+            assert isinstance(self.do(1, "SET", key, "1", level=level, timeout_ms=2 * WAIT_MS), Answered)
         self.run(300 * MS)
 
     def roll_back(self) -> None:
@@ -67,12 +67,40 @@ def test_write_waits_for_the_only_peer_that_knows_of_the_rollback() -> None:
     assert cluster.common_keys() == {"copied", "forgotten", "new"}
 
 
-def test_rollback_is_noticed_although_writes_in_a_partition_outnumber_the_forgotten() -> None:
+def test_copy_that_has_reached_no_peer_serves_reads_and_acknowledges_no_write() -> None:
     cluster = Copied()
     cluster.write("forgotten")
     cluster.isolate(1)
     cluster.roll_back()
-    cluster.write("a", "b", "c")
+    assert isinstance(cluster.do(1, "SET", "refused", "1", timeout_ms=2 * WAIT_MS), Refused)
+    assert cluster.read(1, "copied") == b"$1\r\n1\r\n"
+    assert cluster.common_keys() == {"copied", "forgotten"}
+    cluster.write("new")
+    assert cluster.common_keys() == {"copied", "forgotten", "new"}
+
+
+def test_restarted_replica_writes_once_it_has_heard_one_peer_even_if_it_is_cut_off_again() -> None:
+    cluster = Copied()
+    cluster.crash(1)
+    cluster.crash(2)
+    cluster.isolate(1)
+    cluster.restart(1)
+    cluster.run(2 * PEER_WAIT_NS)
+    cluster.partition(cluster.nodes)
+    cluster.run(2000 * MS)
+    cluster.write("waited")
+    cluster.isolate(1)
+    cluster.write("alone")
+    cluster.restart(2)
+    assert cluster.common_keys() == {"copied", "waited", "alone"}
+
+
+def test_rollback_is_noticed_although_eventual_writes_in_a_partition_outnumber_the_forgotten() -> None:
+    cluster = Copied()
+    cluster.write("forgotten")
+    cluster.isolate(1)
+    cluster.roll_back()
+    cluster.write("a", "b", "c", level=EVENTUAL)
     assert cluster.common_keys() == {"copied", "forgotten"}
     assert cluster[1].status()["discarded"] == 3
 
@@ -85,7 +113,8 @@ def test_intact_replica_keeps_its_origin_and_waits_only_for_absent_peers(is_cut_
         cluster.isolate(1)
     cluster.restart(1)
     began_ns = cluster.now_ns
-    assert isinstance(cluster.do(1, "SET", "new", "1", timeout_ms=WAIT_MS + 100), Answered)
+    level = EVENTUAL if is_cut_off else "causal"
+    assert isinstance(cluster.do(1, "SET", "new", "1", level=level, timeout_ms=WAIT_MS + 100), Answered)
     assert cluster.now_ns - began_ns < (PEER_WAIT_NS if is_cut_off else 0) + 100 * MS
     assert cluster.common_keys() == {"copied", "new"}
     assert cluster[1].status()["origin"] == 1
@@ -114,9 +143,20 @@ def reset_without_reports(core: GossipCore, now_ns: int, shared_writes: int | No
 RESET = GossipCore.reset_replica
 KEPT = test_write_right_after_a_rollback_is_kept
 INTACT = test_intact_replica_keeps_its_origin_and_waits_only_for_absent_peers
-OUTNUMBERED = test_rollback_is_noticed_although_writes_in_a_partition_outnumber_the_forgotten
+OUTNUMBERED = test_rollback_is_noticed_although_eventual_writes_in_a_partition_outnumber_the_forgotten
 MUTANTS: dict[str, tuple[Callable[[], None], object, str, object]] = {
-    "clients do not wait": (partial(KEPT, 1), PeerWait, "holds_clients", False),
+    "clients do not wait": (
+        test_write_waits_for_the_only_peer_that_knows_of_the_rollback,
+        PeerWait,
+        "holds_clients",
+        False,
+    ),
+    "copy writes alone": (
+        test_copy_that_has_reached_no_peer_serves_reads_and_acknowledges_no_write,
+        PeerWait,
+        "rejects_writes",
+        False,
+    ),
     "first peer ends the wait": (
         test_write_waits_for_the_only_peer_that_knows_of_the_rollback,
         PeerWait,

@@ -5,24 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
-from tests.support.protocols.cluster import Node
 from tests.unit.protocols.paxos.cluster import MS, Cluster
 from tests.unit.protocols.paxos.semantics import command, result
 
 from comity.protocols.paxos import offers
 from comity.protocols.paxos.messages import Asks, Offer
-from comity.replica import NEVER, Answered, CoreContext, View
+from comity.replica import NEVER, Answered, View
 
 KEYS = [b"%d" % number for number in range(10)]
 
 
 class WatchedCluster(Cluster):
-    is_finalized = True
     offer_count = 0
-
-    def context(self, node: Node) -> CoreContext:
-        return replace(super().context(node), may_offer_ballots=lambda: self.is_finalized)
 
     def transmit(self, sender: int, peer: int, message: Any) -> None:
         self.offer_count += sum(type(item) is Offer for item in getattr(message, "items", ()))
@@ -34,9 +28,8 @@ def small_offers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(offers, "MAX_OFFER_KEYS", 4)
 
 
-def with_node_3_behind(value: str = "new", is_finalized: bool = True) -> WatchedCluster:
+def with_node_3_behind(value: str = "new") -> WatchedCluster:
     cluster = WatchedCluster(1)
-    cluster.is_finalized = is_finalized
     cluster.ask(1, KEYS[0], command("SET", "old"))
     cluster.run(500 * MS)
     cluster.isolate(3)
@@ -109,11 +102,3 @@ def test_late_offer_does_not_bring_back_erased_keys() -> None:
     cluster.receive(3, 1, Asks(1, 0, [late]))
     assert values_at_rest(cluster, 3) == {None}
     assert not any(node.disk.client_keys() for node in cluster.nodes.values())
-
-
-def test_nothing_is_offered_before_the_upgrade_is_finalized() -> None:
-    cluster = with_node_3_behind(is_finalized=False)
-    cluster.run(500 * MS)
-    assert not cluster.offer_count
-    cluster.is_finalized = True
-    assert values_at_rest(cluster, 3) == {"new"}

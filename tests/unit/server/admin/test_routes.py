@@ -35,11 +35,12 @@ class Admin:
         self.audited: list[str] = []
         host = SimpleNamespace(
             access=SimpleNamespace(users={DEFAULT_USER_NAME: Permissions(DEFAULT_USER_NAME, DEFAULT_USER)}),
-            context=SimpleNamespace(memory=RequestMemory(1 << 30)),
+            context=SimpleNamespace(memory=RequestMemory(1 << 30), now_ns=0),
             health=lambda: (True, "ready"),
             status=lambda: {"node": 1},
             router=SimpleNamespace(by_name={b"default": None}),
             administer=self.administer,
+            reconciler=SimpleNamespace(gateway_roles=None),
             history=SimpleNamespace(catch_up=lambda: None, to_json=lambda *bounds: b"[%d, %d]" % bounds),
             authenticator=SimpleNamespace(
                 check_credentials=lambda *who: SimpleNamespace(
@@ -62,7 +63,7 @@ class Admin:
         self.port = AdminPort(cast("AsyncioDriver", driver), bind("127.0.0.1:0", "admin", "--admin"))
         self.number = self.port.server.listener.port
 
-    def administer(self, group: str, operation: Any, done: Callable[[Any], None], as_gateway: bool) -> None:
+    def administer(self, group: str, operation: Any, done: Callable[[Any], None], *_choices: bool) -> None:
         self.operations.append(operation)
         done(Done())
 

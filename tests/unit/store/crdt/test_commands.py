@@ -372,7 +372,12 @@ def test_unsupported_key_commands_are_rejected_with_a_reason() -> None:
     for name, entry in TABLE.items():
         if entry.first_key:
             reason = rejection(name)
-            assert reason is None or "readonly" not in entry.flags or entry.min_format > 1
+            assert (
+                reason is None
+                or "readonly" not in entry.flags
+                or "script" in entry.flags
+                or entry.min_format > 1
+            )
             assert reason is None or reason[0]
 
 

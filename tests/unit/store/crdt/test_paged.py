@@ -7,7 +7,6 @@ from math import inf
 
 import pytest
 
-from comity.formats.versions import WITH_PAGED_CRDTS
 from comity.store.crdt import elements, semantics
 from comity.store.crdt.paged import header_of
 from comity.store.crdt.semantics import CrdtSemantics, payload_of
@@ -147,13 +146,6 @@ def test_only_live_elements_count_towards_the_size_limit(monkeypatch):
         assert replica.do(f"SADD k {some};SADD k {some}") == b":50\r\n:0\r\n"
         assert replica.do("SADD k more").startswith(b"-ERR the value would exceed")
         assert replica.do(f"SREM k {some}") == b":50\r\n"
-
-
-def test_nothing_is_paged_before_the_upgrade_is_finalized():
-    replica = Replica()
-    replica.crdt = CrdtSemantics(lambda: WITH_PAGED_CRDTS - 1, rows=replica.store.rows)
-    replica.do(f"SADD k {members(0, 100)}")
-    assert replica.state == replica.whole
 
 
 def test_paged_state_is_not_accepted_from_a_peer():

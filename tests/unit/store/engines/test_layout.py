@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +12,7 @@ from tests.support.state_machines import Log, Replica, words
 from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.persistence.meta import decode_meta
-from comity.store.values.records import decode_cell, encode_cell, encode_cell_of_format_1
+from comity.store.values.records import decode_cell, encode_cell
 from comity.store.values.rows import Rows
 
 ROWS = Rows(MemoryEngine(), b"", 0)
@@ -31,7 +33,8 @@ def test_engine_key_is_group_generation_family_hash_and_key() -> None:
 def test_cells_round_trip(data: bytes, version: int, expires_ms: int) -> None:
     cell = (data, version, expires_ms)
     assert decode_cell(encode_cell(cell), ROWS) == cell
-    assert decode_cell(encode_cell_of_format_1(cell), ROWS) == cell
+    of_format_1 = struct.pack(">BQQ", 0, version, expires_ms) + data
+    assert decode_cell(of_format_1, ROWS) == cell
 
 
 @pytest.mark.slow
@@ -55,7 +58,9 @@ def test_engine_content_matches_golden_bytes_in_each_format(number: int) -> None
     replica.flush(number)
     content = {key.hex(): value.hex() for key, value in replica.engine.scan(b"", b"\xff" * 8)}
     meta = content.pop(layout.meta_key(7).hex())
-    assert content == CONTENT | CELLS[number]
+    assert content == CONTENT | CELLS[2]
+    for key, record in CELLS[number].items():
+        assert decode_cell(bytes.fromhex(record), ROWS) == decode_cell(bytes.fromhex(content[key]), ROWS)
     assert meta.startswith(f"9e{number:02}{META}")
     assert len(meta) == len("9e01" + META) + 2 * 8 * 1024 + len("00c40090")
     assert decode_meta(bytes.fromhex("9d" + meta[2:-2]), 7).applied == 2, (

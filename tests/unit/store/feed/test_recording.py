@@ -4,7 +4,6 @@ import msgspec
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import WITH_CHANGE_FEED, WITH_FEED_DIGESTS
 from comity.security.ciphers import Cipher
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
@@ -29,6 +28,7 @@ from comity.store.feed.records import (
 )
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.old_formats import WITH_CHANGE_FEED, WITH_FEED_DIGESTS
 from comity.store.payloads.batches import encode_rewind
 from comity.store.scripts.effects import encode_effects
 from comity.store.state.change_feed import ChangeFeed

@@ -19,14 +19,15 @@ def apply(table, origin, index):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_stored_rows_equal_the_table_and_all_have_the_format_of_the_last_flush(restarts):
+def test_stored_rows_equal_the_table_also_if_some_are_of_format_1(restarts):
     rng, table, disk = random.Random(1), BatchDedupTable(LIMITS), {}
     for index in range(1, 40):
         apply(table, rng.randrange(5), index)
-        is_format_1 = index < 20
-        disk = {origin: row for origin, row in (disk | dict(table.begin_flush(is_format_1))).items() if row}
-        for row in disk.values():
-            assert msgspec.msgpack.decode(row)[3:] == ([{}] if is_format_1 else [])
+        disk = {origin: row for origin, row in (disk | dict(table.begin_flush())).items() if row}
+        if index < 20:
+            disk = {
+                at: msgspec.msgpack.encode([*msgspec.msgpack.decode(row)[:3], {}]) for at, row in disk.items()
+            }
         loaded = BatchDedupTable(LIMITS)
         loaded.load(iter(disk.items()))
         assert list(loaded.records()) == list(table.records())

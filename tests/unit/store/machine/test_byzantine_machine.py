@@ -8,12 +8,13 @@ import pytest
 from tests.support.state_machines import SMALL
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
-from comity.formats.versions import SUPPORTED, WITH_ENGINES
+from comity.formats.versions import SUPPORTED
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import POSTPONED
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.old_formats import WITH_ENGINES
 from comity.store.payloads.batches import Batch
 from comity.store.state.change_feed import UNWATCHED
 

@@ -6,13 +6,13 @@ import weakref
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_DEFERRED_INDEXING, WITH_SEARCH
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines import layout
 from comity.store.feed import records
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine import deferred_indexing, indexer
 from comity.store.machine.state_machine import AT_ONCE_MS
+from comity.store.old_formats import WITH_DEFERRED_INDEXING, WITH_SEARCH
 from comity.store.search import upkeep
 from comity.store.search.activation import CONFIGURE, configure_command
 from comity.store.state.change_feed import UNWATCHED, ChangeFeed

@@ -69,6 +69,15 @@ def test_tree_shapes_flushes_and_encryption_do_not_matter():
     )
 
 
+def test_replies_that_format_1_has_stored_for_an_origin_do_not_matter():
+    engine = stored(MemoryEngine())
+    intact = digest_of(engine)
+    family = layout.family_prefix(StoredDigest(engine, 7)._prefix, layout.FAMILY_ORIGINS)
+    ((key, record),) = engine.scan(family, layout.prefix_end(family))
+    engine.write([(key, msgspec.msgpack.encode([*msgspec.msgpack.decode(record), {3: [b"+OK\r\n"]}]))])
+    assert digest_of(engine) == intact
+
+
 @pytest.mark.parametrize("family", sorted(CONTENT_BY_FAMILY))
 def test_a_lost_record_changes_the_digest(family):
     engine = stored(MemoryEngine())
@@ -175,7 +184,7 @@ def test_random_damage_to_any_record_is_noticed(seed):
             engine.write([(key, replacement)])
             try:
                 found = digest_of(engine)
-            except (LookupError, AssertionError):  # A broken tree, which a scrub reports as damage.
+            except LookupError, AssertionError:  # A broken tree, which a scrub reports as damage.
                 assert key[layout.PREFIX_BYTES] in (
                     layout.FAMILY_ROWS,
                     layout.FAMILY_ORDER,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -70,10 +72,15 @@ def test_installed_snapshot_equals_sender_state(sender: Replica) -> None:
     assert right.digest() == left.digest()
 
 
+def cells_of_format_1(cells):
+    return [struct.pack(">BQQ", 0, version, expires_ms) + value for value, version, expires_ms in cells]
+
+
 def test_old_format_snapshot_is_installed_and_new_writes_use_new_format() -> None:
     sender, copy = Replica(Log(format=1)), Replica(Log())
     sender.run(words("SET a 1"), words("SET b 2 PX 5000"))
-    sender.flush(1)
+    with mock.patch("comity.store.persistence.flush.encode_cells", cells_of_format_1):
+        sender.flush(1)
     copy.log = sender.log
     copy.log.format = SUPPORTED.newest
     copy.copy_from(sender, 500)
@@ -83,6 +90,17 @@ def test_old_format_snapshot_is_installed_and_new_writes_use_new_format() -> Non
     assert again.run(words("MGET a b c")) == [b"*3\r\n$1\r\n1\r\n$1\r\n2\r\n$1\r\n3\r\n"]
     stored = {value[0] for key, value in copy.engine.scan(b"", b"\xff" * 8) if key[6] == layout.FAMILY_CELLS}
     assert stored == {records.KIND_STRING, records.STRING}
+
+
+def test_replaced_state_is_deleted_although_no_write_follows(sender: Replica) -> None:
+    copy = Replica(Log())
+    copy.run(words("SET old replaced-value"))
+    copy.flush()
+    copy.copy_from(sender, 500)
+    assert copy.machine.dirty_bytes()
+    copy.flush()
+    assert not any(b"replaced-value" in value for _, value in copy.engine.scan(b"", b"\xff" * 8))
+    assert not copy.machine.dirty_bytes()
 
 
 def test_replaced_state_is_deleted_by_next_flush(sender: Replica) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_DATABASES
+from comity.store.old_formats import WITH_REDIS_8_RDB_TYPES
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import encode_listpack
@@ -105,7 +105,9 @@ def test_entry_released_by_xnack_stays_pending_and_can_be_claimed():
     assert replica.run(words("XCLAIM k g other 1 1-1 JUSTID")) == [b"*1\r\n$3\r\n1-1\r\n"]
 
 
-@pytest.mark.parametrize(("log_format", "found"), [(WITH_DATABASES - 1, False), (WITH_DATABASES, True)])
+@pytest.mark.parametrize(
+    ("log_format", "found"), [(WITH_REDIS_8_RDB_TYPES - 1, False), (WITH_REDIS_8_RDB_TYPES, True)]
+)
 @pytest.mark.parametrize("text", ["XPENDING k g 2 + 9", "XCLAIM k g d 0 2-1", "XAUTOCLAIM k g d 0 2"])
 def test_entry_delivered_in_the_future_is_found_since_format_9(log_format, found, text):
     replica = Replica(Log())
@@ -117,7 +119,7 @@ def test_entry_delivered_in_the_future_is_found_since_format_9(log_format, found
 
 def test_entries_of_format_8_neither_restore_new_types_nor_dump_field_ttls():
     replica = Replica(Log())
-    replica.log.format = WITH_DATABASES - 1
+    replica.log.format = WITH_REDIS_8_RDB_TYPES - 1
     for payload in (*EXPIRING_HASHES.values(), ZIPMAP, RELEASED):
         assert restore(replica, payload) == BAD_FORMAT
     replica.run(words("HSET k a 1"), words("HEXPIRE k 100 FIELDS 1 a"))

@@ -3,10 +3,10 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import words
 
-from comity.formats.versions import WITH_SEARCH
 from comity.store.errors import CommandError, LimitError
 from comity.store.search.create_syntax import parse_definition
 from comity.store.search.effort import Effort
@@ -128,12 +128,10 @@ def test_score_field_replaces_the_default_and_is_not_returned():
     assert shards.search(search_words("x", "WITHSCORES LIMIT 0 1")) == [3, b"b", b"0.75", [b"t", b"x"]]
 
 
-def test_format_10_rejects_ranking():
-    old = parse_definition(1, words("FT.CREATE idx SCHEMA t TEXT"), WITH_SEARCH)
+def test_index_of_format_10_rejects_ranking():
+    old = replace(parse_definition(1, words("FT.CREATE idx SCHEMA t TEXT")), keeps_statistics=False)
     with pytest.raises(CommandError, match="create the index again"):
         parse_search(old, search_words("x", "WITHSCORES"))
-    with pytest.raises(CommandError, match="finalize"):
-        parse_definition(1, words("FT.CREATE idx SCORE_FIELD s SCHEMA t TEXT"), WITH_SEARCH)
 
 
 def test_the_limit_on_scored_terms_applies_to_all_shards_together(monkeypatch):

@@ -136,18 +136,18 @@ def test_patterns_find_what_a_scan_finds():
         assert found(shards, f"w'{wildcard}'") == [key for key in words if fnmatchcase(words[key], wildcard)]
 
 
-def test_text_beyond_a_limit_is_rejected():
+def test_document_beyond_the_limit_of_stemming_is_found_and_such_a_query_is_rejected():
     shards = Shards("LANGUAGE english SCHEMA t TEXT")
     words = [f"w{n:099}" for n in range(limits.MAX_DOCUMENT_STEMMED_BYTES // 100 + 1)]
-    shards.write([[b"HSET", b"k", b"t", " ".join(words).encode()]])
+    shards.write([[b"HSET", b"k", b"t", " ".join([*words, "running"]).encode()]])
     assert shards.info()[b"hash_indexing_failures"] == 1
+    assert (found(shards, "runs"), found(shards, "walks")) == ([b"k"], [])
     for query in (" ".join(words[:41]), "%x% " * 129, f"w'{'?' * 129}'"):
         with pytest.raises(CommandError, match="exceeds the maximum"):
             found(shards, query)
 
 
-def test_format_10_has_no_stems_and_no_new_fields():
-    definition = parse_definition(1, b"FT.CREATE i SCHEMA t TEXT".split(), 10)
-    assert definition.stored_form() == msgspec.structs.astuple(definition)[:7]
-    with pytest.raises(CommandError, match="upgrade finalize"):
-        parse_definition(1, b"FT.CREATE i LANGUAGE german SCHEMA t TEXT".split(), 10)
+def test_index_of_format_10_keeps_its_stored_form():
+    definition = parse_definition(1, b"FT.CREATE i SCHEMA t TEXT".split())
+    old = msgspec.structs.replace(definition, keeps_statistics=False)
+    assert old.stored_form() == msgspec.structs.astuple(old)[:7]

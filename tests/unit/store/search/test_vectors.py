@@ -17,6 +17,7 @@ from functools import reduce
 from operator import add, mul
 
 import pytest
+from tests.support.alone import alone
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import Log, Replica
 
@@ -370,6 +371,7 @@ def test_cached_matrix_follows_deferred_indexing(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
+@alone
 def test_counted_bytes_cover_the_allocated_memory() -> None:
     shard = Shard(VectorSpace("FLAT", "FLOAT32", 16, "L2"), 2 << 20)
     shard.fill(range(8000))

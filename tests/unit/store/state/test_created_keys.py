@@ -5,6 +5,7 @@ import tracemalloc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.alone import alone
 from xxhash import xxh3_64_digest
 
 from comity.store.state.created_keys import CreatedKeys
@@ -35,6 +36,7 @@ def test_joined_keys_are_in_order_whichever_were_scanned_before(first, second, t
     assert [*dict.fromkeys(both.hashed_keys_from(start))] == [place for place in expected if place >= start]
 
 
+@alone
 def test_key_that_no_scan_has_reached_takes_only_a_reference():
     keys, names = CreatedKeys(), [b"%d" % number for number in range(20_000)]
     tracemalloc.start()

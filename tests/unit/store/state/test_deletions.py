@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from comity.formats.versions import WITH_EXACT_WATCHES
+from comity.store.old_formats import WITH_EXACT_WATCHES
 from comity.store.state import deletions
 from comity.store.state.deletions import Deletions
 

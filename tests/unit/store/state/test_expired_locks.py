@@ -6,9 +6,10 @@ from itertools import count
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import SUPPORTED, WITH_COLLECTIONS, WITH_GROUP_LOCKS, WITH_LOCKED_EXPIRY
+from comity.formats.versions import SUPPORTED
 from comity.store.commands import two_phase
 from comity.store.commands.transactions import encode_exec
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_GROUP_LOCKS, WITH_LOCKED_EXPIRY
 from comity.store.payloads.batches import LOCKED
 
 KEYS = "abcde"

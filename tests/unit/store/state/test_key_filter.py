@@ -2,11 +2,13 @@
 
 import tracemalloc
 
+from tests.support.alone import alone
 from xxhash import xxh3_64_digest
 
 from comity.store.state.key_filter import KeyFilter
 
 
+@alone
 def test_adding_many_keys_keeps_no_object_for_each():
     hashes, known = [xxh3_64_digest(b"%d" % number) for number in range(10_000)], KeyFilter()
     tracemalloc.start()

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from tests.support.replies import parse_replies
 from tests.support.state_machines import Log, Replica, words
 
-from comity.formats.versions import WITH_BLOOM_FILTERS
 from comity.store.engines.memory import MemoryEngine
+from comity.store.old_formats import WITH_BLOOM_FILTERS
 from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
 from comity.store.types.bloom_filters import DATA_TYPE, scalable
 from comity.store.types.bloom_filters.commands import MAX_ITEM_BYTES, MAX_ITEMS

@@ -47,6 +47,11 @@ SAMPLES = {
         'JSON.SET @ $ {"z":[1,1.0,true,null,1e-7],"a":"é"}; JSON.SET @ $.long "' + "x" * 300_000 + '"',
         "JSON.GET @",
     ),
+    "revmap": (
+        "REV.GRANT @ 60 ID 7; REV.GRANT @ 9 ID -2; REV.PUT @ 1 old; REV.PUT @ gone x; REV.DELETE @ gone"
+        + "".join(f"; REV.PUT @ {number} value LEASE {number % 2 * 7}" for number in range(600)),
+        "REV.RANGE @ 0 TO z; REV.LEASES @ WITHTTLS; REV.LEASE @ 7 NAMES",
+    ),
 }
 """For each type, the commands that write a value at the key `@`, and those that read all of it."""
 
@@ -63,7 +68,9 @@ class Samples:
         self.wanted = self.contents("k")
 
     def run(self, commands, key):
-        return [self.do(*each.replace("@", key).split()) for each in commands.split(";")]
+        replies = {each: self.do(*each.replace("@", key).split()) for each in commands.split(";")}
+        # The reply of a map begins with its revision, which rises in a copy.
+        return [reply[1:] if "REV." in each else reply for each, reply in replies.items()]
 
     def contents(self, prefix):
         return {
@@ -145,6 +152,7 @@ def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
         assert [warning.partition(";")[0] for warning in file.warnings()] == [
             "the file has Bloom filters",
             "the file has JSON documents",
+            "the file has revisioned maps",
         ]
 
 

@@ -9,10 +9,8 @@ from contextlib import suppress
 import pytest
 from tests.support.state_machines import Log, Replica
 
-from comity.formats.versions import WITH_FULL_TEXT, WITH_JSON
 from comity.store.errors import CommandError, LimitError
-from comity.store.search.sources import field_format
-from comity.store.state.index_definition import Field
+from comity.store.old_formats import WITH_JSON
 from comity.store.types.json import paths, regex_syntax, regexes
 
 ATOMS = [
@@ -136,4 +134,3 @@ def test_entry_of_an_older_format_is_rejected_as_before_although_the_path_is_cac
         b"-ERR invalid JSON path: regular expressions (=~, match and search) are not supported "
         b"at position 6\r\n"
     )
-    assert field_format("JSON", Field(path, b"a", "TAG")) == WITH_FULL_TEXT

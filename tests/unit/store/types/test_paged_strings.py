@@ -10,12 +10,12 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 from tests.support.type_commands import fill_template, templates
 
 from comity.formats.resp import bulk
-from comity.formats.versions import WITH_PAGED_STRINGS
 from comity.store.commands.migration import copy_commands
 from comity.store.engines.memory import MemoryEngine
 from comity.store.leaderless.registers import Registers
 from comity.store.limits import StoreLimits
 from comity.store.machine.notifications import events_of
+from comity.store.old_formats import WITH_PAGED_STRINGS
 from comity.store.values.paged_string import MAX_EDITED_WHOLE_BYTES, MAX_WHOLE_BYTES, PAGE_BYTES
 
 LARGE = random.Random(0).randbytes(4 << 20)

@@ -7,7 +7,8 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.resp import array, bulk, integer
-from comity.formats.versions import SUPPORTED, WITH_ENGINES
+from comity.formats.versions import SUPPORTED
+from comity.store.old_formats import WITH_ENGINES
 from comity.store.types.elements import TOO_MANY_ELEMENTS
 from comity.store.values.rows import Rows
 from comity.store.values.tree import Tree

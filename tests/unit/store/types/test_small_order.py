@@ -8,8 +8,8 @@ import pytest
 from tests.support.replies import parse_reply
 from tests.support.state_machines import SMALL, Log, Replica, words
 
-from comity.formats.versions import WITH_INSERTION_ORDER
 from comity.store.commands.migration import copy_commands
+from comity.store.old_formats import WITH_INSERTION_ORDER
 from comity.store.types.elements import HASH_BYTES, SMALL_COLLECTION_ELEMENTS, member_key
 from comity.store.types.small_order import SPARE_HASHES, by_insertion
 from comity.store.values.records import decode_cell, encode_cell

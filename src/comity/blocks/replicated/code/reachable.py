@@ -16,19 +16,22 @@ import re
 import sys
 import sysconfig
 import types
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import PosixPath, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from msgspec import Struct
 
 from comity.blocks.replicated import inspection
+from comity.blocks.replicated.code import chance
 from comity.blocks.replicated.inspection import MISSING, lookup, of_class
+from comity.blocks.replicated.values.classes import is_model
+from comity.blocks.replicated.values.constructors import declarations
 
 DIGEST_BYTES = 8
 MAX_NODES = 1000
@@ -65,8 +68,22 @@ _LABELS = frozenset(
 )
 """Names whose values say where code is or what it is for, rather than what it does."""
 _CONSTRUCTORS = frozenset({"__init__", "__new__", "__init_subclass__"})
+_REBUILDING = frozenset({"replace", "__replace__", "type", "__class__"})
+"""Names by which code can construct a record without naming its class."""
+_OF_TUPLES = ("__new__", "__repr__", "__replace__")
+"""What a named tuple derives from its fields. A handwritten `__repr__` counts as an operator."""
+_ALL_FIELDS = frozenset({"asdict", "astuple", "_asdict", "fields", "_fields", "vars", "__dict__", "repr"})
+"""Names by which code sees a field that it does not mention."""
 
 Scope = dict[str, Any]
+
+
+class Outline(NamedTuple):
+    """Stands for the code that Python generates from the fields of a record."""
+
+    names: tuple[str, ...]
+    rest: tuple[object, ...]
+    """What that code depends on, apart from the fields with a constant default."""
 
 
 @dataclass
@@ -80,14 +97,23 @@ class _Node:
     """The attributes that it uses."""
     scopes: Sequence[Any] = ()
     """The classes and modules in which it lets other code find attributes."""
+    values: list[Any] = field(default_factory=list)
+    """Everything that it refers to, apart from numbers and texts. They do not count for a digest."""
+    function: types.FunctionType | None = None
+    """Itself, if it is a function of the program."""
 
 
 class Program:
-    """The code of a class and its records at one moment."""
+    """The code of a class and its records at one moment. `outlines` are by the `id` of a record."""
 
-    def __init__(self, root: type, records: Sequence[type]) -> None:
+    def __init__(
+        self, root: type, records: Sequence[type], outlines: Mapping[int, Outline] | None = None
+    ) -> None:
         self._root = root
+        self._outlines = outlines or {}
         self._package = inspection.module_name(root).partition(".")[0]
+        if outlines is not None:  # Listing a library's class in `types` changes no method.
+            records = [each for each in records if self._is_own_class(each)]
         self._known = {id(each) for each in (root, *records)}
         self._nodes: dict[tuple[int, str], tuple[object, _Node]] = {}
         """An object's `id` and one of its attributes or "" -> the object, to keep it alive, and the node."""
@@ -95,20 +121,59 @@ class Program:
         """The variables that the code assigns, each with the `id` of its scope or cell."""
         self._counted: set[tuple[int, str]] = set()
         """The variables whose values are in a node."""
-        classes = list({id(base): base for each in (root, *records) for base in self._bases(each)}.values())
-        operators = [each for kind in classes for each in self._operators(kind)]
+        self._records = records
+        self._assume_instances(records)
+
+    def _assume_instances(self, records: Sequence[type], unused: str = "") -> None:
+        """Let every method reach the attributes of these records, and their operators but `unused`."""
+        bases = (base for each in (self._root, *records) for base in self._bases(each))
+        classes = list({id(base): base for base in bases}.values())
+        operators = [each for kind in classes for each in self._operators(kind) if each.__name__ != unused]
         self._implicit = _Node(targets=[*operators, *self._factories()])
         self._classes = _Node(scopes=classes)
 
     def digests(self, names: Sequence[str]) -> dict[str, bytes]:
         """Return the digest of each of these methods of the class."""
-        found = {name: self._digest(name) for name in names}
+        found = {name: self._walk(name)[0] for name in names}
         if self._assigned & self._counted:  # They were read before they were known to be variables.
             self._nodes.clear()
-            found = {name: self._digest(name) for name in names}
+            found = {name: self._walk(name)[0] for name in names}
         return found
 
-    def _digest(self, method: str) -> bytes:
+    def source_of_chance(self, method: str, given: Iterable[type]) -> str:
+        """Return the name of a clock or a source of randomness that a method can reach, or "".
+
+        Of the records, it can meet only those that were `given` to the object, and those that a method names.
+        """
+        if not self._source_in(self._walk(method)[1]):
+            return ""
+        met, count = set(map(id, given)), -1
+        names = {name for base in self._bases(self._root) for name in _scope(base) if type(name) is str}
+        while count != len(met):
+            count, records = len(met), [each for each in self._records if id(each) in met]
+            self._assume_instances(records, "__post_init__")
+            nodes = [node for name in names - _CONSTRUCTORS for node in self._walk(name)[1]]
+            met |= self._known.intersection(id(each) for node in nodes for each in node.targets)
+        if any(
+            not _REBUILDING.isdisjoint(node.globals + node.attributes) for node in self._summaries(method)
+        ):
+            self._assume_instances(records)
+        return self._source_in(self._walk(method)[1])
+
+    def _summaries(self, method: str) -> list[inspection.Bytecode]:
+        return [
+            inspection.bytecode(node.function.__code__) for node in self._walk(method)[1] if node.function
+        ]
+
+    def _source_in(self, nodes: list[_Node]) -> str:
+        values = [value for node in nodes for value in node.values]
+        models = [each for each in values if id(each) in self._known and is_model(each)]
+        values += [factory for each in models for _, _, factory in declarations(each)]
+        functions: list[Any] = [node.function for node in nodes if node.function]
+        return chance.find(functions, values)
+
+    def _walk(self, method: str) -> tuple[bytes, list[_Node]]:
+        """Return the digest of a method, and what it reaches."""
         queue = [self._leaf(method, lookup(self._root, method)), self._classes]
         last = [self._implicit]
         numbers: dict[int, int] = {}
@@ -132,7 +197,7 @@ class Program:
             scopes += new_scopes
             if last and node is queue[-1]:
                 queue.append(last.pop())
-        return digest.digest()[:DIGEST_BYTES]
+        return digest.digest()[:DIGEST_BYTES], queue
 
     def _attributes(self, scopes: list[tuple[Any, Scope]], names: dict[str, None]) -> Iterable[_Node]:
         for owner, scope in scopes:
@@ -159,7 +224,7 @@ class Program:
 
     def _leaf(self, name: str, value: object) -> _Node:
         node = _Node()
-        node.text = _variables([(name, value)], node.targets)
+        node.text = _variables([(name, value)], node)
         return node
 
     def _read(self, holder: object, name: str, value: object) -> object:
@@ -177,9 +242,13 @@ class Program:
         summary = inspection.bytecode(code)
         self._assigned.update((id(scope), name) for name in summary.assigned)
         self._assigned.update((id(cells[name]), name) for name in summary.assigned_cells if name in cells)
-        variables += [(name, self._read(cell, name, _cell_value(cell))) for name, cell in cells.items()]
+        variables += [
+            (name, self._read(cell, name, inspection.cell_value(cell))) for name, cell in cells.items()
+        ]
         if self._is_own(scope):
-            node = _Node(summary.digest, names=summary.attributes)
+            node = _Node(summary.digest, names=summary.attributes, function=function)
+            if self._outlines and not _ALL_FIELDS.isdisjoint(summary.globals + summary.attributes):
+                node.text += ascii([each.names for each in self._outlines.values()])
             for name in dict.fromkeys(summary.globals):
                 variables.append((name, self._read(scope, name, scope.get(name, MISSING))))
             variables += [("DEFAULTS", function.__defaults__), ("DEFAULTS", function.__kwdefaults__)]
@@ -187,7 +256,7 @@ class Program:
             node.targets += [each for each in modules if self._is_own(_scope(each))]
         else:
             node = _Node(f"{_string(scope, '__name__')}.{code.co_qualname}")
-        node.text += _variables(variables, node.targets)
+        node.text += _variables(variables, node)
         return node
 
     def _class(self, kind: type) -> _Node:
@@ -197,33 +266,30 @@ class Program:
         node = _Node(",".join(map(_label, others)), scopes=own)
         if not own:
             return node
-        variables = [("metaclass", type(kind)), ("fields", lookup(kind, "__match_args__"))]
-        variables.append(("bases", tuple(own[1:])))
+        outline = self._outlines.get(id(kind))
+        fields = outline.rest if outline else lookup(kind, "__match_args__")
+        variables = [("metaclass", type(kind)), ("fields", fields), ("bases", tuple(own[1:]))]
         for name, value in _scope(kind).copy().items():
             is_hook = type(name) is str and (name[:2] == "__" or any(name in _scope(each) for each in others))
+            if outline and (_is_generated(value) or (name in _OF_TUPLES and "_fields" in _scope(kind))):
+                continue
             if is_hook and (callable(value) or issubclass(type(value), classmethod | property)):
                 variables.append((name, value))
         if issubclass(type(kind), enum.EnumType):
             members = _scope(kind).copy().values()
             variables += [("MEMBERS", each) for each in members if _is_member_table(each, kind)]
-        elif issubclass(kind, Struct):
+        elif issubclass(kind, Struct) and not outline:
             defaults = type.__getattribute__(kind, "__struct_defaults__")
             variables += [("DEFAULTS", inspection.attributes(each).get("factory", each)) for each in defaults]
-        node.text += _variables(variables, node.targets)
+        node.text += _variables(variables, node)
         return node
 
-    def _operators(self, kind: type) -> Iterable[object]:
+    def _operators(self, kind: type) -> Iterable[types.FunctionType]:
         """Yield the handwritten special methods, which any method can run on a value in the state."""
         for name, value in _scope(kind).copy().items():
             if type(value) is types.FunctionType and type(name) is str and name[:2] == "__":
-                inner = inspection.namespace(value).get("__wrapped__")
-                inner = inner if type(inner) is types.FunctionType else value
-                is_generated = inner.__code__.co_qualname.startswith("__create_fn__")  # By `dataclass`.
-                if (
-                    name not in _CONSTRUCTORS | _LABELS
-                    and not is_generated
-                    and self._is_own(inner.__globals__)
-                ):
+                is_handwritten = not _is_generated(value) and self._is_own(_unwrapped(value).__globals__)
+                if is_handwritten and name not in _CONSTRUCTORS | _LABELS:
                     yield value
 
     def _factories(self) -> Iterable[object]:
@@ -237,12 +303,13 @@ class Program:
 
     def _bases(self, kind: type) -> list[type]:
         """Return those of a class and its bases that are part of the program."""
-        found = []
-        for base in of_class(kind, "__mro__"):
-            name = inspection.module_name(base)
-            if id(base) in self._known or self._is_own(_scope(sys.modules.get(name)) or {"__name__": name}):
-                found.append(base)
-        return found
+        return [
+            each for each in of_class(kind, "__mro__") if id(each) in self._known or self._is_own_class(each)
+        ]
+
+    def _is_own_class(self, kind: type) -> bool:
+        name = inspection.module_name(kind)
+        return self._is_own(_scope(sys.modules.get(name)) or {"__name__": name})
 
     def _is_own(self, scope: Scope) -> bool:
         """Return whether a module is part of the program, rather than of Python or of a library."""
@@ -253,17 +320,29 @@ class Program:
         return package == self._package or not is_library
 
 
-def _variables(variables: Iterable[tuple[str, object]], targets: list[Any], limit: int = MAX_VALUES) -> str:
-    """Describe named values, and add the code that they refer to to `targets`."""
+def _unwrapped(function: types.FunctionType) -> types.FunctionType:
+    inner = inspection.namespace(function).get("__wrapped__")
+    return inner if type(inner) is types.FunctionType else function
+
+
+def _is_generated(value: object) -> bool:
+    """Return whether `dataclass` has written a method."""
+    if type(value) is not types.FunctionType:
+        return False
+    return _unwrapped(value).__code__.co_qualname.startswith("__create_fn__")
+
+
+def _variables(variables: Iterable[tuple[str, object]], node: _Node, limit: int = MAX_VALUES) -> str:
+    """Describe named values, and add what they refer to to `node`."""
     texts = [
-        (name, _text(value, targets, limit, is_constant=name.isupper()))
+        (name, _text(value, node, limit, is_constant=name.isupper()))
         for name, value in variables
         if type(name) is str and name not in _LABELS
     ]
     return hashlib.sha256(ascii(texts).encode()).hexdigest()
 
 
-def _text(value: Any, targets: list[Any], limit: int, *, is_constant: bool) -> str:
+def _text(value: Any, node: _Node, limit: int, *, is_constant: bool) -> str:
     kind = type(value)
     if id(kind) in _PRINTABLE:
         return repr(value)
@@ -271,16 +350,17 @@ def _text(value: Any, targets: list[Any], limit: int, *, is_constant: bool) -> s
         return hex(value)
     if value is MISSING:
         return "missing"
+    node.values.append(value)
     if issubclass(kind, (types.FunctionType, type, types.ModuleType)):
-        targets.append(value)
+        node.targets.append(value)
         return "code"
-    targets.append(kind)
+    node.targets.append(kind)
     if not limit:
         return "object"
     parts = _PARTS[id(kind)](value) if id(kind) in _PARTS else value
     found = inspection.contents(parts, limit)
     if found is None:
-        return _instance(value, targets, limit, is_constant=is_constant)
+        return _instance(value, node, limit, is_constant=is_constant)
     is_immutable = issubclass(type(parts), (tuple, frozenset, types.MappingProxyType))
     if not (is_constant or is_immutable or _holds_callables(value, MAX_PROBED_VALUES)):
         return "container"
@@ -288,18 +368,18 @@ def _text(value: Any, targets: list[Any], limit: int, *, is_constant: bool) -> s
     share = limit // max(len(items), 2)
     if issubclass(kind, (set, frozenset)):
         items.sort(key=lambda each: _sort_key(each, share))
-    return f"{length}[{','.join([_text(each, targets, share, is_constant=is_constant) for each in items])}]"
+    return f"{length}[{','.join([_text(each, node, share, is_constant=is_constant) for each in items])}]"
 
 
-def _instance(value: Any, targets: list[Any], limit: int, *, is_constant: bool) -> str:
+def _instance(value: Any, node: _Node, limit: int, *, is_constant: bool) -> str:
     kind = type(value)
     if issubclass(kind, enum.Enum):
         found = inspection.namespace(value)
-        return _text((found.get("_name_"), found.get("_value_")), targets, limit, is_constant=True)
+        return _text((found.get("_name_"), found.get("_value_")), node, limit, is_constant=True)
     base: Any
     for base in (str, bytes, float, int):
         if issubclass(kind, base):
-            return _text(base.__getnewargs__(value), targets, limit, is_constant=True)
+            return _text(base.__getnewargs__(value), node, limit, is_constant=True)
     is_wrapper = callable(value) or lookup(kind, "__get__") is not MISSING
     if not (is_wrapper or _is_frozen(kind)):
         return "object"
@@ -310,7 +390,7 @@ def _instance(value: Any, targets: list[Any], limit: int, *, is_constant: bool) 
     named = [
         (name.upper() if is_constant else name, each) for name, each in attributes if name not in _LABELS
     ]
-    return _variables(named, targets, limit // max(len(named), 2))
+    return _variables(named, node, limit // max(len(named), 2))
 
 
 def _holds_callables(value: object, limit: int) -> bool:
@@ -331,8 +411,8 @@ def _is_member_table(value: object, kind: type) -> bool:
 
 
 def _sort_key(value: object, limit: int) -> list[str]:
-    targets: list[Any] = []
-    return [_text(value, targets, limit, is_constant=True), *map(_label, targets)]
+    node = _Node()
+    return [_text(value, node, limit, is_constant=True), *map(_label, node.targets)]
 
 
 def _label(code: Any) -> str:
@@ -349,13 +429,6 @@ def _scope(owner: Any) -> Scope:
 
 def _string(scope: Scope, name: str) -> str:
     return value if type(value := scope.get(name)) is str else ""
-
-
-def _cell_value(cell: types.CellType) -> object:
-    try:
-        return cell.cell_contents
-    except ValueError:
-        return MISSING
 
 
 def _imported(scope: Scope, level: int, name: str) -> list[object]:

@@ -59,7 +59,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag="snapshot"):
 
 
 class Upgrade(msgspec.Struct, frozen=True, array_like=True, tag="upgrade"):
-    """Ends format 1. Later entries of that format are ignored, and copies of release 0.4 stop here."""
+    """Ends format 1. Later entries of that format are ignored, and copies that know no other stop here."""
 
 
 class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):

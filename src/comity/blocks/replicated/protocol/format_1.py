@@ -1,4 +1,4 @@
-"""A copy's part in a log of format 1, which records neither outcomes nor copies. Release 0.4 can share it.
+"""A copy's part in a log of format 1, which records neither outcomes nor copies.
 
 A batch asks for a checkpoint, and every copy appends the digest of its state at that entry. A snapshot is
 appended only by a copy whose digest has the most votes, and at least two unless no other copy answers.

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from comity.blocks.replicated.calls import Call
-from comity.blocks.replicated.code import Code
+from comity.blocks.replicated.code import Code, source_of_chance
 from comity.blocks.replicated.methods import Methods
 from comity.blocks.replicated.protocol.entries import Batch, Calls, Join
 
@@ -55,6 +55,8 @@ class Local:
     accepted_index: int = 0
     """The user accepts that the calls up to this index now have other effects."""
     accepts_lost_writes: bool = False
+    is_named: bool = True
+    """Whether the user has chosen the key. Otherwise it must not be another class's."""
     is_used: bool = False
     """Whether the program has made a call. Until then, its module may still be importing."""
     flight: InFlight | None = None
@@ -63,8 +65,7 @@ class Local:
     """The index and the number of calls that had raised, and are left out because they would succeed here."""
     defects: dict[tuple[str, str | None], int] = field(default_factory=dict)
     """A method and one of `DEFECTS` -> the index up to which all such calls are left out, to save reloads."""
-    warned_methods: set[str] = field(default_factory=set)
-    """The methods that have already caused a warning about a differing result."""
+    _sources: dict[tuple[str, frozenset[type]], str] = field(default_factory=dict)
 
     def next_sequence(self) -> int:
         """Return the number for a new batch."""
@@ -80,7 +81,16 @@ class Local:
     def refresh_code(self) -> bool:
         """Describe the code again, and return whether it has changed."""
         before, self.code = self.code, self.methods.describe()
+        if before != self.code:
+            self._sources.clear()
         return before != self.code
+
+    def source_of_chance(self, method: str) -> str:
+        """Return the name of a clock or a source of randomness that a method can reach, or ""."""
+        key = method, self.methods.codec.registry.decoded
+        if key not in self._sources:
+            self._sources[key] = source_of_chance(self.methods.cls, self.methods.codec, method)
+        return self._sources[key]
 
     def encode_later(self, finish: Callable[[], Encoded]) -> Future[Encoded]:
         """Return the future of a state that is encoded in the background."""

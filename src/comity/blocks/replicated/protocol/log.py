@@ -8,6 +8,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from comity.blocks.replicated.calls import CopyStoppedError
+from comity.blocks.replicated.code import Code
 from comity.blocks.replicated.protocol import entries, ledger
 from comity.blocks.replicated.protocol.entries import Batch, Calls, Entry, Snapshot, State, Upgrade
 from comity.blocks.replicated.protocol.format_1 import FirstReplica
@@ -150,6 +151,7 @@ class Log:
         newest, tail = yield from self.read_from_snapshot()
         self.loaded_index, self.has_ledger = newest.index, isinstance(newest, State)
         if isinstance(newest, State):
+            self._check_owner(newest.code)
             state = self._local.methods.load(newest.state, newest.code.fields)
             self._local.methods.check_stored(state)
             self.replica = Replica(
@@ -166,24 +168,23 @@ class Log:
                     "%s: accept_history is beyond the end of the log, so it accepts nothing", self._local.key
                 )
                 self._local.accepted_index = 0
-            self._warn_about(newest)
-
-    def _warn_about(self, snapshot: Snapshot | State) -> None:
-        local = self._local
-        if isinstance(self.replica, FirstReplica):
-            _LOG.warning(
-                "%s has format 1, which records neither outcomes nor the copies' code. Changed code "
-                "can change acknowledged results or stop other copies, and a shared constant or a new field "
-                "can stop a copy. Call upgrade() once no process runs comity 0.4",
-                local.key,
-            )
-        elif isinstance(snapshot, State) and local.key == local.methods.default_key:
-            modules = (snapshot.code.origin, local.code.origin)
-            if modules[0] != modules[1] and "__main__" not in modules:
-                message = (
-                    "%s was stored by a class of %s, not of %s; pass `name` if they are different objects"
+            if isinstance(self.replica, FirstReplica):
+                _LOG.warning(
+                    "%s has format 1, which records neither outcomes nor the copies' code. Changed code "
+                    "can change acknowledged results or stop other copies, and a shared constant or a new "
+                    "field can stop a copy. Call upgrade() once every process knows format 2",
+                    self._local.key,
                 )
-                _LOG.warning(message, local.key, *modules)
+
+    def _check_owner(self, code: Code) -> None:
+        local = self._local
+        if not (local.is_named or self._has_loaded) and code.is_of_other_class(local.code):
+            cls = local.methods.cls.__name__
+            raise CopyStoppedError(
+                f"its key belongs to {code.name or 'a class'} of {code.script or code.origin}. Give this "
+                f"object a name of its own. If the class has only moved, write "
+                f"ReplicatedObject({cls}, store, {local.key!r})"
+            )
 
     def _settle_skipped_batch(self, replica: AnyReplica) -> None:
         """Fail the batch in flight if the snapshot that was just loaded may include it."""

@@ -37,6 +37,8 @@ class _Check:
     """Both parts are empty if the state cannot be encoded."""
     is_author: bool = False
     agreed: bytes | None = None
+    witness_index: int | None = None
+    """Since when the oldest voter for the agreed state is a member, or 0 if one has no doubts."""
     store_at_s: float = 0.0
 
 
@@ -87,6 +89,11 @@ class Replica:
             elif check := self._checks.get(decision.at):
                 is_ours = not isinstance(entry, Digest) or entry.caller == self._caller
                 check.agreed = decision.digest
+                if ledger.comparison is not None:
+                    votes = [
+                        each for each in ledger.comparison.votes.values() if each[0].digest == check.agreed
+                    ]
+                    check.witness_index = min(since if vote.doubts else 0 for vote, since in votes)
                 check.store_at_s = self._local.host.now_s() + (0 if is_ours else STORING_S)
 
     def advance(self) -> None:
@@ -138,8 +145,9 @@ class Replica:
             if not check.agreed and check.encoded[1]:
                 self.schedule.error = ValueError("another copy cannot encode the state")
                 self.schedule.error_index = check.index
+            self._replay.check_agreement(check.index, check.witness_index)
             if not self._is_open(check):  # Until it is stored, a crash could bring back another state.
-                self._replay.settle_doubts(check.index, is_agreed=bool(check.agreed))
+                self._replay.settle_doubts(check.index)
         if not self._is_open(check):
             del self._checks[check.index]
 
@@ -176,7 +184,7 @@ class Replica:
         """Why the state cannot be used now, or ""."""
         if self._missing is not None:
             return f"it needs a snapshot from another copy, because {self._missing[1]}"
-        if self._replay.doubts:
+        if self._replay.is_in_doubt:
             return "the copies are comparing states that may differ"
         return "a copy with other code has not yet confirmed a call" if self.is_tentative else ""
 
@@ -243,7 +251,7 @@ class Replica:
         outcomes = [each.outcome for each in self._steps.values() if isinstance(each, Step) and each.outcome]
         if not outcomes:
             return None
-        if self._replay.doubts:  # Its state must not become the standard for others.
+        if self._replay.is_in_doubt:  # Its state must not become the standard for others.
             outcomes = [replace(each, results=(b"",) * len(each.results), state=b"") for each in outcomes]
         return Report(self._caller, ledger.decided_index, outcomes)
 
@@ -259,12 +267,22 @@ class Replica:
             else:
                 break
 
+    def _holds_up_same_code(self) -> bool:
+        """Return whether a member with this code has voted, and the checkpoint waits for this copy."""
+        comparison, members = self.ledger.comparison, self.ledger.members
+        if comparison is None or comparison.digest:
+            return False
+        return any(
+            members[each].join.code == self._local.code for each in comparison.votes if each in members
+        )
+
     def _checkpoint_entry(self, wants_snapshot: bool) -> Entry | None:
         comparison, index, local = self.ledger.comparison, self.position.checked_index, self._local
-        check, doubts = self._checks.get(index), self._replay.doubts.values()
+        check, doubts = self._checks.get(index), self._replay.is_in_doubt
         if comparison is None or check is None or self._is_overruled(check):
             is_due = (doubts and (comparison or not self._checks)) or self.schedule.is_due(wants_snapshot)
-            return Checkpoint(self._caller, index) if is_due and local.is_used else None
+            may_begin = local.is_used or self._holds_up_same_code()
+            return Checkpoint(self._caller, index) if is_due and may_begin else None
         if check.encoded is None:
             return None
         if check.agreed:
@@ -274,5 +292,5 @@ class Replica:
         is_wanted = local.is_used or check.is_author or index > self.ledger.members[self._caller].since
         if self._caller in comparison.votes or not (is_wanted or comparison.votes):
             return None
-        has_doubts = any(each.is_grave and each.at < index for each in doubts)
+        has_doubts = self._replay.needs_confirmation(index)
         return Digest(self._caller, index, check.encoded[1], check.is_author, has_doubts)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import enum
 from contextlib import suppress
-from ipaddress import IPv6Address
 from typing import Any
 
 from comity.blocks.replicated.values.classes import Registry, Types
@@ -57,7 +56,8 @@ class Codec:
         """Decode a value. Raises `ValueError` if it is malformed or does not fit the classes here.
 
         `written` is the writer's `fields()`, or empty if those are unknown. With it, new fields get their
-        defaults, and fields that are unknown here are dropped if they have the writer's default.
+        defaults, and fields that are unknown here are dropped if they have the writer's default. One that
+        is in use does not fit, and neither does a class that has both lost and gained a field.
         """
         try:
             return unpack(self.schema, data, written)
@@ -67,17 +67,12 @@ class Codec:
 
     def copy(self, value: Any) -> Any:
         """Return a deep copy, also of a value that only its encoding can copy. It may raise any exception."""
-        copies: dict[int, Any] = {}
         try:
-            result = copy.deepcopy(value, copies)
+            return copy.deepcopy(value)
         except Exception:
             with suppress(TypeError, ValueError):
                 return self.decode(self.encode(value))
             raise
-        if IPv6Address in map(type, copies.values()):  # Early releases of Python 3.11 drop its scope.
-            with suppress(TypeError, ValueError):
-                return self.decode(self.encode(value))
-        return result
 
     def lacks(self, encoded: bytes, theirs: Fields) -> str:
         """Return what a copy with `theirs` lacks for a result of `encode`, or "" if it lacks nothing."""

@@ -25,6 +25,7 @@ from comity.blocks.replicated.values.codec import Codec
 from comity.blocks.replicated.values.common_types import fixed_zone
 from comity.blocks.replicated.values.fields import Fields
 from comity.blocks.replicated.values.packing import MAX_DEPTH, TOO_DEEP, UNORDERED, chunks, tag_of
+from comity.blocks.replicated.values.unpacking import unpack
 
 DIGEST_BYTES = 16
 SMALL_VALUES = 256
@@ -307,9 +308,10 @@ class _Walk:
             return None
         if encoded not in self._default_tokens:
             default = None
-            with suppress(TypeError, ValueError):  # Then no value here equals it.
+            with suppress(Exception):  # Then no value here equals it.
+                value = unpack(self._codec.schema, encoded, self._defaults, is_strict=False)
                 walk = _Walk(self._codec, self._defaults, None, (*self._pending, encoded))
-                (token,) = walk.tokens((self._codec.decode(encoded, self._defaults),))
+                (token,) = walk.tokens((value,))
                 default = None if walk.graph else _Default(_encode(token), walk.size)
             self._default_tokens[encoded] = default
         return self._default_tokens[encoded]

@@ -76,6 +76,6 @@ def _restore(codec: Codec, encoded: bytes) -> object:
 def _survives(codec: Codec, value: object) -> bool:
     try:
         encode_state(codec, value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

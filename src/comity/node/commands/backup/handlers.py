@@ -11,9 +11,14 @@ from typing import NamedTuple
 import msgspec
 
 from comity.formats import resp
+from comity.formats.keyspace_names import label_of
+from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.databases import database_of
+from comity.keyspaces.upgrades import with_standby
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.commands.backup.session import REPLY_LATER, BackupSession, DeferReply
+from comity.node.control.auto_finalize import Readers
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
 from comity.node.groups.backup_barrier import WriteBarrier
@@ -26,6 +31,7 @@ from comity.node.runtime.messages.backup import (
     IS_MISSING,
     NEVER_STARTED,
     SESSION_ID_SETTING,
+    STANDBY_FORMAT,
     Greeting,
     Group,
     Progress,
@@ -33,6 +39,7 @@ from comity.node.runtime.messages.backup import (
 from comity.node.runtime.messages.scrub import Divergence
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS, SECOND_NS
 from comity.version import __version__
@@ -49,11 +56,16 @@ MAX_EXPORTS = 8
 """The number of exports that may read from a node at the same time."""
 EXPORT_IDLE_NS = 60 * SECOND_NS
 """The session of an export is closed after this long without a request."""
+MAX_IDENTITY_BYTES = 64
 _STATE_READS = backup_messages.ReadSnapshot, backup_messages.ContinueSnapshot, backup_messages.Sample
 
 
 def _release_of(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"[0-9]+", version)[:3]]
+
+
+def _is_older(version: str) -> bool:
+    return _release_of(version) < _release_of(__version__)
 
 
 class _Waiter(NamedTuple):
@@ -96,6 +108,8 @@ class BackupCommands(Commands):
         """The reader that owns the running backup's session, or None."""
         self._backup_session: BackupSession | None = None
         self._export_sessions: dict[Hashable, BackupSession] = {}
+        self._old_exports: set[Hashable] = set()
+        """The readers of those sessions that run an earlier release."""
         self._progress, self._progress_ns = Progress(), 0
         self._waiters: list[_Waiter] = []
         self._waiter_count = 0
@@ -143,7 +157,28 @@ class BackupCommands(Commands):
 
     def end_export(self, reader: Hashable) -> None:
         """Close the session of an export, if it has one."""
+        self._old_exports.discard(reader)
         self._close_session(self._export_sessions.pop(reader, None))
+
+    def readers(self) -> Readers:
+        """Return what the backup and the exports mean for the finalization of an upgrade."""
+        last, obstacle = self._progress if self._backup_run_id else None, ""
+        if last is not None and (last.is_outdated or not last.version):
+            obstacle = "the backup process to run the new release"
+        return Readers(obstacle, last is not None and last.for_standby, bool(self._old_exports))
+
+    def _record_standby(self, identity: bytes, format_version: int) -> bytes:
+        """Store a standby's format during an upgrade. Its follower repeats this, so nothing is awaited."""
+        if len(identity) > MAX_IDENTITY_BYTES or not identity.isascii():
+            return resp.error("ERR that is not the identity of a cluster")
+        newest = self.peers.config.formats.newest
+
+        def edit(now: Catalogue) -> Catalogue:
+            return with_standby(now, identity.decode(), format_version) if now.format < newest else now
+
+        if self.control.ready and edit(self.control.catalogue) is not self.control.catalogue:
+            self.control.change(edit, "the standby's format", lambda now: edit(now) is now, lambda _: None)
+        return resp.OK
 
     def _on_disconnect(self, connection: Connection) -> None:
         self.end_export(connection.number)
@@ -159,7 +194,13 @@ class BackupCommands(Commands):
         if silent_ms > UNRESPONSIVE_MS:  # The other nodes may know that its problems have ended.
             trouble = "the backup process is not responding"
             last = msgspec.structs.replace(
-                last, trouble=trouble, damage="", is_outdated=False, cleanup_error="", login_error=""
+                last,
+                trouble=trouble,
+                open_choices="",
+                damage="",
+                is_outdated=False,
+                cleanup_error="",
+                login_error="",
             )
         return msgspec.structs.replace(
             last,
@@ -210,6 +251,8 @@ class BackupCommands(Commands):
         if args[1] == CHECK_TARGET.encode():
             self._wants_check = True
             return resp.OK
+        if args[1] == STANDBY_FORMAT.encode() and len(args) == 4:
+            return self._record_standby(args[2], integer(args[3]))
         connection.call_on_close(self._on_disconnect)
         answer = self.respond(connection.number, args[1], partial(self._defer_reply, connection))
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
@@ -221,7 +264,7 @@ class BackupCommands(Commands):
         """
         try:
             request = backup_messages.decode_request(encoded)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             raise CommandError(
                 b"ERR syntax error: use COMITY.BACKUP without arguments, or run `comity backup`"
             ) from None
@@ -267,6 +310,8 @@ class BackupCommands(Commands):
                 if len(self._export_sessions) >= MAX_EXPORTS:
                     raise CommandError(b"ERR %d exports are already reading from this node" % MAX_EXPORTS)
                 self._export_sessions[reader] = self._open_session()
+                if _is_older(request.progress.version):
+                    self._old_exports.add(reader)
                 self.timer.advance(now_ns + EXPORT_IDLE_NS)
             return self._export_sessions[reader]
         if not self._backup_run_id or request.run != self._backup_run_id:
@@ -275,8 +320,7 @@ class BackupCommands(Commands):
         if not reported.newest_ms:
             newest_ms = 0 if reported.damage else before.newest_ms
             reported = msgspec.structs.replace(reported, newest_ms=newest_ms, age_ms=before.age_ms)
-        is_outdated = _release_of(reported.version) < _release_of(__version__)
-        reported = msgspec.structs.replace(reported, is_outdated=is_outdated)
+        reported = msgspec.structs.replace(reported, is_outdated=_is_older(reported.version))
         self._backup_reader, self._progress, self._progress_ns = reader, reported, now_ns
         if reported.waiting_bytes and self._backup_session is not None:
             self._backup_session.uploading_ns = now_ns
@@ -316,7 +360,14 @@ class BackupCommands(Commands):
             wants_check,
             0 if context.clock_unchecked else context.wall_ms,
             self.divergences(),
+            self.jobs.wal.cipher is not None,
+            () if groups is None else self._external_keyspaces(),
         )
+
+    def _external_keyspaces(self) -> tuple[str, ...]:
+        catalogue = self.control.catalogue
+        names = {each.keyspace for each in catalogue.keyspaces.values() if each.space}
+        return tuple(label_of(name, database_of(catalogue, name)) for name in sorted(names))
 
     def describe_groups(self) -> dict[int, Group]:
         """Describe the replication groups to back up, local or remote, by ID. Groups in external backends are

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from comity.formats.keyspace_names import key_prefix
+from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_SPARED_KEYSPACES
+from comity.keyspaces import spared
 from comity.keyspaces.catalogue import KeyspaceError
 
 KEYWORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
@@ -36,7 +40,7 @@ def parse_options(
     position = 3
     while position < len(args):
         word = decode_text(args[position]).upper()
-        if word == "FORCE":
+        if word in ("FORCE", DROP_SIBLINGS):
             words[word] = "yes"
             position += 1
         elif word in keywords and position + 1 < len(args):
@@ -53,6 +57,19 @@ def parse_options(
         else:
             raise KeyspaceError(f"syntax error at {word!r}; see KEYSPACE HELP")
     return words, options
+
+
+def parse_mark(words: Mapping[str, str], name: str, cluster_format: int, *, is_copy: bool) -> str:
+    """Return the mark with which flushes spare a new keyspace. A standby's follower creates a copy."""
+    if (mark := words.get(SPARED_FROM)) is None:
+        return spared.ALL if is_copy else spared.NONE
+    if cluster_format < WITH_SPARED_KEYSPACES:
+        raise KeyspaceError(f"{SPARED_FROM} {REQUIRES_FINALIZE}")
+    if mark not in spared.MARKS:
+        raise KeyspaceError(f"unknown flushes {mark!r}; choose one of: {', '.join(spared.MARKS)}")
+    if mark != spared.NONE and not key_prefix(name):
+        raise KeyspaceError("only a named keyspace can be spared, and not a database")
+    return mark
 
 
 def parse_count(text: str, word: str) -> int:

@@ -13,8 +13,7 @@ from comity.node.runtime.messages import core as messages
 from comity.node.runtime.messages.event import KIND_ENTRY_EVENTS, EntryEvents, EventInterest
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.store.machine.notifications import Event
-from comity.store.state.change_feed import UNWATCHED
+from comity.store.state.change_feed import UNWATCHED, Event
 from comity.units import SECOND_NS
 
 EXPIRY_NS = 10 * SECOND_NS

@@ -19,6 +19,8 @@ class PatternIndex:
         self._by_start: PrefixMap[PrefixMap[dict[bytes, tuple[int, Matcher]]]] = PrefixMap()
         """Each pattern's sequence number and compiled form, by its start and then by its reversed end."""
         self._sequence = 0
+        self._last: tuple[bytes | None, tuple[bytes, ...]] = None, ()
+        """The last channel and its patterns. A PUBLISH asks twice, and channels repeat."""
 
     def add(self, pattern: bytes) -> None:
         """Add a pattern that is not in the set. Raise `CommandError` if it is too long."""
@@ -26,13 +28,14 @@ class PatternIndex:
         is_plain = pattern == b"%b*%b" % (start, end) and len(pattern) <= MAX_PATTERN_BYTES
         compiled = _at_least(len(start) + len(end)) if is_plain else matcher(pattern)
         self._sequence += 1
+        self._last = None, ()
         by_end = self._by_start.setdefault(start, PrefixMap())
         by_end.setdefault(end[::-1], {})[pattern] = self._sequence, compiled
 
     def remove(self, pattern: bytes) -> None:
         """Remove a pattern that is in the set."""
         start, end = literal_prefix(pattern), literal_suffix(pattern)[::-1]
-        by_end = self._by_start[start]
+        by_end, self._last = self._by_start[start], (None, ())
         del by_end[end][pattern]
         if not by_end[end]:
             del by_end[end]
@@ -41,6 +44,11 @@ class PatternIndex:
 
     def matching(self, channel: bytes) -> list[bytes]:
         """Return the patterns that match a channel, oldest first."""
+        if channel != self._last[0]:
+            self._last = channel, self._find(channel)
+        return [*self._last[1]]
+
+    def _find(self, channel: bytes) -> tuple[bytes, ...]:
         found = []
         for start in self._by_start.prefixes_of(channel):
             by_end = self._by_start[start]
@@ -48,7 +56,7 @@ class PatternIndex:
                 for pattern, (sequence, compiled) in by_end[end].items():
                     if _matches(compiled, channel):
                         found.append((sequence, pattern))
-        return [pattern for _, pattern in sorted(found)]
+        return tuple([pattern for _, pattern in sorted(found)])
 
 
 @cache

@@ -3,10 +3,13 @@ keys on which clients are blocked, and the writes to those keys.
 
 Every message goes to every process, so a subscription works before the others know of it. A write is reported
 only for a key that another process awaits. That is just a hint, since `AwaitedKeys` also polls.
+
+While the backend works, a publisher gets its reply once its message is stored, so a crash cannot lose that.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -15,6 +18,7 @@ import msgspec
 
 from comity.keyspaces import catalogue
 from comity.node.clients.connection import Connection
+from comity.node.clients.held_output import Hold
 from comity.node.clients.manager import ClientManager
 from comity.node.commands.pubsub.remote_subscribers import (
     EXPIRY_NS,
@@ -50,6 +54,8 @@ class Batch(msgspec.Struct, omit_defaults=True):
     # Whether the sender has lost messages before these.
     follows_gap: bool = False
     messages: list[Message] = []
+    # The `Message.mark` of those that have one, by position.
+    marks: dict[int, bytes] = {}
     # Whether `counts` and `awaited` are the whole state, instead of changes.
     replaces: bool = False
     # The kind and name of a subscription, and its number of subscribers.
@@ -82,11 +88,12 @@ class SharedMessages:
     remote: RemoteSubscribers
     subscribers: Mapping[str, Mapping[bytes, Collection[int]]]
     """This process's subscribers, by kind and name."""
-    deliver: Callable[[Message], object]
+    deliver: Callable[[bytes, bytes, bool, bytes], object]
+    """Takes a message's fields and its mark."""
     disconnect_subscribers: Callable[[], None]
     _outbox: Outbox = field(default_factory=Outbox)
-    _held: dict[Connection, None] = field(default_factory=dict)
-    """The publishers that wait for room in the outbox."""
+    _held: deque[tuple[int, Hold]] = field(default_factory=deque)
+    """The replies that wait, each with `Outbox.added` as of its message."""
     _interests: dict[bytes, _Interests] = field(default_factory=dict)
     _changed: dict[Subscription, None] = field(default_factory=dict)
     _written: dict[Key, bool] = field(default_factory=dict)
@@ -107,21 +114,20 @@ class SharedMessages:
 
     # -- local events
 
-    def publish(self, connection: Connection, message: Message) -> None:
-        """Queue a message for the other processes, if there may be any."""
-        exchange, outbox = self.exchange, self._outbox
+    def publish(self, publishers: Iterable[Connection], message: Message) -> None:
+        """Queue a message for the other processes, if there may be any, and hold its publishers' replies."""
+        exchange, outbox, held_output = self.exchange, self._outbox, self.clients.held_output
         if not exchange.may_have_readers:
             return
         outbox.add(message, self.context.now_ns)
-        exchange.hurry(SEND_INTERVAL_NS)
-        if not outbox.is_crowded:
-            return
-        # A script's messages have no client that could wait.
-        if exchange.error or self.clients.connections.get(connection.number) is not connection:
+        waits = not exchange.error and (bool(exchange.others) or outbox.is_crowded)
+        exchange.hurry(0 if waits else SEND_INTERVAL_NS)
+        for connection in publishers if waits else ():
+            self._held.append((outbox.added, held_output.hold_later(connection)))
+            if outbox.is_crowded:
+                held_output.stop_commands(connection)
+        if exchange.error and outbox.is_crowded:
             outbox.trim(self.context.now_ns)
-        else:
-            self._held[connection] = None
-            self.clients.held_output.hold_all(connection)
 
     def announce(self, changed: Iterable[Subscription]) -> None:
         """Send these subscriber counts with the next batch."""
@@ -154,7 +160,8 @@ class SharedMessages:
         """Return the oldest messages and all other news, or b"" if there is nothing."""
         outbox, subscribers = self._outbox, self.subscribers
         replaces = with_state or len(self._changed) > MAX_CHANGED_COUNTS
-        batch = Batch(outbox.has_dropped, outbox.take(until_ns), replaces, written=[*self._written.items()])
+        written = [*self._written.items()]
+        batch = Batch(outbox.has_dropped, outbox.take(until_ns), replaces=replaces, written=written)
         if replaces:
             self._changed = {(kind, name): None for kind, names in subscribers.items() for name in names}
             self._announced = {}
@@ -163,6 +170,7 @@ class SharedMessages:
         batch.prefixes = self.broadcasts.take_prefixes(with_state=replaces)
         batch.changes = self.broadcasts.take_changes()
         self._changed, self._written, outbox.has_dropped = {}, {}, False
+        batch.marks = {position: each.mark for position, each in enumerate(batch.messages) if each.mark}
         self._last_batch_matters = batch.follows_gap or bool(batch.messages)
         return b"" if batch == Batch() else msgspec.msgpack.encode(batch)
 
@@ -216,8 +224,8 @@ class SharedMessages:
         if news.follows_gap:
             self.on_gap("another process could not store them in time, or the backend has lost them")
         # A subscriber that catches up from its last message must not get one from beyond a gap.
-        for message in () if self.exchange.has_unreported_gap else news.messages:
-            self.deliver(message)
+        for position, message in enumerate(() if self.exchange.has_unreported_gap else news.messages):
+            self.deliver(*message, news.marks.get(position, b""))
         self.broadcasts.on_batch(sender, news.prefixes, news.changes)
         groups = self._groups() if news.written else {}
         for (space, key), exists in news.written:
@@ -250,7 +258,6 @@ class SharedMessages:
         self.remote.set_processes([self._interests[name].counts for name in alive])
         if exchange.error:
             self._outbox.trim(self.context.now_ns)
-        if exchange.error or not self._outbox.is_crowded:
-            held, self._held = self._held, {}
-            for connection in held:
-                self.clients.held_output.release_all(connection)
+        stored = 0 if exchange.is_sending else self._outbox.removed
+        while self._held and (exchange.error or exchange.has_ended or self._held[0][0] <= stored):
+            self.clients.held_output.release(self._held.popleft()[1])

@@ -80,7 +80,7 @@ class SentinelCommands(Commands):
         probes = self.masters.probes
         return {
             messages.KIND_SENTINEL_PORTS: decoding_handler(messages.SentinelPorts, self.ports.on_ports),
-            messages.KIND_SENTINEL_PROBE: probes.on_probe,
+            messages.KIND_SENTINEL_PROBE: self.masters.on_probe,
             messages.KIND_SENTINEL_ANSWER: decoding_handler(messages.ProbeAnswer, probes.on_answer),
         }
 
@@ -171,6 +171,7 @@ class SentinelCommands(Commands):
 
     def _sentinels(self, connection: Connection, args: list[bytes]) -> bytes:
         name = self._begin_question(connection, args)
+        self.masters.on_sentinels_listed(connection)
         return resp.array(
             [
                 self._describe_instance(name, node, address, "sentinel", connection, {})

@@ -3,7 +3,11 @@
 The master is normally the leader. But clients that subscribe to `+switch-master` drop their connections when
 the master changes, and resend the commands that were in flight. go-redis does so also when an answer differs
 from the previous one. A former leader still serves every command, so while a node has such subscribers, it
-keeps each master for as long as that one serves.
+holds each master for as long as that one serves. So does a node that Redisson polls, because that library
+drops its connections too, and with them the replies to its pops.
+
+Other clients ask any sentinel, and reconnect whenever two answers differ. So a node's probes say which
+masters it holds, and the others name those too. Nodes that hold different ones all switch to the leader.
 """
 
 from __future__ import annotations
@@ -11,11 +15,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from comity.keyspaces.catalogue import DEFAULT
+from comity.node.clients.connection import Connection
 from comity.node.commands.pubsub.handlers import PubSub
-from comity.node.control.sentinel_probes import PROBE_INTERVAL_NS, SentinelProbes, Target
+from comity.node.control.sentinel_probes import DOWN_AFTER_NS, PROBE_INTERVAL_NS, SentinelProbes, Target
 from comity.node.control.topology import HostPort, NodeLocator
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.messages import core as messages
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -31,7 +37,7 @@ IN_USE_NS = 600 * SECOND_NS
 
 @dataclass
 class _Announced:
-    """The master that this node's subscribers know."""
+    """The master that this node's clients know."""
 
     node: int
     address: HostPort
@@ -50,7 +56,13 @@ class SentinelMasters:
     own_name: str
     """The setting `sentinel_master`."""
     _announced: dict[str, _Announced] = field(default_factory=dict)
-    """By master name. It is valid only while there are subscribers."""
+    """By master name. Without subscribers, it only bridges the times when no leader is known."""
+    _held_by_peers: dict[int, tuple[int, dict[str, int]]] = field(default_factory=dict)
+    """By peer, the time until which its last `HeldMasters` counts, and the masters in it."""
+    _listers: set[Connection] = field(default_factory=set)
+    """The clients that have listed the sentinels."""
+    _pollers: set[Connection] = field(default_factory=set)
+    """Those that have done so again, and count as subscribers."""
     _in_use_until_ns: int = 0
     _next_poll_ns: int = 0
 
@@ -59,6 +71,10 @@ class SentinelMasters:
         """The names that stand for `default`, unless a keyspace has them."""
         self.context.timers.register_computed(TimerId.SENTINEL, self._on_timer, self._deadline_ns)
         self.pubsub.switch_subscription_listeners.append(self._before_subscription)
+
+    @property
+    def _holds_masters(self) -> bool:
+        return bool(self.pubsub.switch_master_names or self._pollers)
 
     def names(self) -> list[str]:
         """Return all master names, with `default` first."""
@@ -71,15 +87,18 @@ class SentinelMasters:
     def master(self, name: str) -> int:
         """Return the node to which clients should go, or 0 if this node cannot tell.
 
-        During an election that is any live replica, at which commands wait for the result.
+        During an election that is the last master or any live replica, at which commands wait for the result.
         """
         if self.is_cut_off(name):
             return 0
-        announced = self._announced.get(name) if self.pubsub.switch_master_names else None
-        if announced and self._still_serves(name, announced):
-            return announced.node
-        return self._known_leader(name) or next(
-            filter(self.probes.takes_clients, self._others_first(name)), 0
+        announced = self._announced.get(name)
+        last = announced.node if announced and self._still_serves(name, announced) else 0
+        held = {last} if announced and self._holds_masters else self._held_elsewhere(name)
+        return (
+            (held.pop() if len(held) == 1 else 0)
+            or self._known_leader(name)
+            or last
+            or next(filter(self.probes.takes_clients, self._others_first(name)), 0)
         )
 
     def shown_master(self, name: str) -> int:
@@ -109,12 +128,20 @@ class SentinelMasters:
         """Return the leader if it takes clients, or else 0. Without a log, any such replica will do."""
         group = self._group(name)
         if not group.has_log:
-            nodes = self.nodes(name)
+            nodes = list(self.locator.nodes_of(group.number))
         elif group.number in self.locator.router.proxies:
             nodes = [self.probes.reported_leaders.get(group.number, 0)]
         else:
             nodes = [self.locator.leader_of(group.number)]
         return next(filter(self.probes.takes_clients, nodes), 0)
+
+    def _held_elsewhere(self, name: str) -> set[int]:
+        """Return the live masters that other nodes hold for their subscribers."""
+        return {
+            masters[name]
+            for until_ns, masters in self._held_by_peers.values()
+            if self.context.now_ns < until_ns and name in masters and self.probes.takes_clients(masters[name])
+        }
 
     def _still_serves(self, name: str, master: _Announced) -> bool:
         probes, node = self.probes, master.node
@@ -135,50 +162,94 @@ class SentinelMasters:
         self._in_use_until_ns = self.context.now_ns + IN_USE_NS
         self.context.timers.invalidate(TimerId.SENTINEL)
 
+    def on_sentinels_listed(self, connection: Connection) -> None:
+        """Recognize a client that polls. Other clients list the sentinels at most once per connection."""
+        if connection in self._listers and connection not in self._pollers:
+            self._before_subscription()
+            self._pollers.add(connection)
+            self.context.timers.invalidate(TimerId.SENTINEL)
+        elif connection.number > 0 and not connection.closed:
+            self._listers.add(connection)
+            connection.call_on_close(self._forget)
+
+    def _forget(self, connection: Connection) -> None:
+        self._listers.discard(connection)
+        self._pollers.discard(connection)
+        self.context.timers.invalidate(TimerId.SENTINEL)
+
+    def on_probe(self, peer: int, group: int, body: bytes | memoryview) -> None:
+        """Answer a peer's probe, and note the masters that it holds."""
+        if body:
+            until_ns = self.context.now_ns + DOWN_AFTER_NS + self.context.timeout_extension.ns
+            self._held_by_peers[peer] = until_ns, messages.decode(messages.HeldMasters, body).nodes
+            self.context.timers.invalidate(TimerId.SENTINEL)
+        self.probes.on_probe(peer, group)
+
     def _before_subscription(self) -> None:
         """Catch up, so that a new subscriber receives no switch that the answers already show."""
-        if not self.pubsub.switch_master_names:
-            self._announced = {}
+        if not self._holds_masters:
+            self._note_answers()
         self._announce_switches()
 
     def _deadline_ns(self) -> int:
-        if self.pubsub.switch_master_names:
+        if self._holds_masters:
             return self._next_poll_ns
+        ends_ns = [self._in_use_until_ns]
+        if self._held_by_peers and self.context.node in self.locator.voters():
+            # The clients of other sentinels may ask this one next, and its first answer must agree.
+            ends_ns += [until_ns for until_ns, _ in self._held_by_peers.values()]
         next_round_ns = self.probes.last_round_ns + PROBE_INTERVAL_NS
-        return next_round_ns if next_round_ns < self._in_use_until_ns else NEVER
+        return next_round_ns if next_round_ns < max(ends_ns) else NEVER
 
     def _on_timer(self) -> None:
         now_ns, intervals = self.context.now_ns, 1 + self.locator.group_count // GROUPS_PER_INTERVAL
         self._next_poll_ns = now_ns + intervals * POLL_INTERVAL_NS
-        if self.pubsub.switch_master_names:
+        if self._holds_masters:
             self._announce_switches()
         else:
-            self._announced = {}
+            self._note_answers()
         if now_ns >= self.probes.last_round_ns + PROBE_INTERVAL_NS:
-            targets = {target for name in self._announced for target in self._targets(name)}
-            self.probes.send_round(self.locator.voters(), targets)
+            self._send_round()
+
+    def _send_round(self) -> None:
+        nodes, body = self.locator.voters(), b""
+        if self._holds_masters:
+            held = {name: master.node for name, master in self._announced.items() if not master.is_lost}
+            nodes, body = self.locator.members(), messages.encode(messages.HeldMasters(held))
+        elif self.context.now_ns < self._in_use_until_ns:
+            body = messages.encode(messages.HeldMasters({}))
+        targets = {target for name in self._announced for target in self._targets(name)}
+        self.probes.send_round(nodes, targets, body)
 
     def _targets(self, name: str) -> list[Target]:
         """Return the probes for what this node's own replica cannot tell about a master."""
         master, group = self._announced[name], self._group(name).number
+        leads = self._known_leader(name) == master.node
         if group in self.locator.router.proxies:
-            return [(node, group) for node in (self.nodes(name) if master.is_lost else [master.node])]
-        return [] if self._known_leader(name) == master.node else [(master.node, group)]
+            return [(node, group) for node in (master.node, *(() if leads else self.nodes(name)))]
+        return [] if leads else [(master.node, group)]
+
+    def _note_answers(self) -> None:
+        self._announced = {name: self._first(name) for name in self.names()}
 
     def _announce_switches(self) -> None:
-        """Replace each master that no longer serves, as soon as a leader is known."""
+        """Replace each master that no longer serves or is disputed, as soon as a leader is known."""
         self._announced = {name: self._announced.get(name) or self._first(name) for name in self.names()}
         for name, old in self._announced.items():
             is_cut_off = self.is_cut_off(name)
             if not old.is_lost and (is_cut_off or not self._still_serves(name, old)):
                 old.is_lost = True
                 self.probes.reported_leaders.pop(self._group(name).number, None)  # It predates the loss.
-            if old.is_lost and not is_cut_off and (leader := self._known_leader(name)):
+            must_go = old.is_lost or self._is_disputed(name, old)
+            if must_go and not is_cut_off and (leader := self._known_leader(name)):
                 new = self._announced[name] = _Announced(leader, self.locator.address_of(leader))
                 if new.address != old.address:
                     self.pubsub.announce_switch(
                         " ".join((name, *old.address, *new.address)).encode(), is_public=name in self.aliases
                     )
+
+    def _is_disputed(self, name: str, master: _Announced) -> bool:
+        return bool(self._held_elsewhere(name) - {master.node})
 
     def _first(self, name: str) -> _Announced:
         node = self.shown_master(name)

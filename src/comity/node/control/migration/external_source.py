@@ -173,7 +173,7 @@ class ExternalSource(MigrationSource):
             try:
                 reply = self.group.executor.export(key, page.snapshot, page.abilities)
                 self._ready_copies.append((key, decode_give_reply(reply)))
-            except (ValueError, msgspec.MsgspecError):
+            except ValueError, msgspec.MsgspecError:
                 self.fatal_error = (
                     f"the row of {key[:64]!r} was not written by comity: overwrite that key with SET"
                 )

@@ -122,7 +122,7 @@ def _is_move(command: Command) -> bool:
 
 def is_valid_pop(command: Command, args: list[bytes], cluster_format: int) -> bool:
     """Return whether a command pops from lists or sorted sets, and replies null if its keys are missing."""
-    if "streams" in command.flags:
+    if not command.timeout_at:
         return False
     is_short = len(args) + sum(map(len, args)) <= MAX_REMEMBERED_POP_BYTES
     return (_finds_nothing if is_short else _finds_nothing.__wrapped__)(cluster_format, *args)
@@ -155,10 +155,10 @@ def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
 
     Raise `CommandError` for an invalid timeout.
     """
-    if "streams" not in entry.flags:
+    if entry.block_option is None:
         at = entry.timeout_at
         return 1000 * parse_timeout_seconds(args[at], SUPPORTED.newest) if at else None
-    text = option_value(args, b"BLOCK")
+    text = entry.block_option(args)
     return None if text is None else parse_timeout_ms(text)
 
 
@@ -195,6 +195,8 @@ def last_ids_command(args: list[bytes]) -> list[bytes]:
     """Return the command that fetches the last ID of each stream for which XREAD gives the ID `$`, or [] if
     there is no such stream.
     """
+    if args[0].upper() != b"XREAD":
+        return []
     at = first_stream_id_position(args)
     names = args[2 * at - len(args) : at]
     keys = [key for key, text in zip(names, args[at:], strict=False) if text == b"$"]

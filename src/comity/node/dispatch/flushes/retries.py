@@ -14,7 +14,6 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.errors import INDETERMINATE
 
 
 def remaining_groups(router: KeyRouter, request: ClientRequest) -> list[GroupHandle]:
@@ -36,23 +35,11 @@ def spare_newer_databases(router: KeyRouter, request: ClientRequest) -> None:
         connection.skip_on_retry(request.commands[0], _emptied_before(request).union(newer))
 
 
-def retry_flush(
-    clients: ClientManager, router: KeyRouter, request: ClientRequest, emptied: Iterable[GroupHandle]
-) -> None:
+def retry_flush(clients: ClientManager, request: ClientRequest, emptied: Iterable[GroupHandle]) -> None:
     """Requeue a flush that may have taken effect in part. `emptied` are the groups that this attempt did."""
     connection, numbers = request.connection, _emptied_before(request).union(each.number for each in emptied)
-    if not request.info.all_databases and any(
-        router.database_of(number) != connection.database for number in numbers if _serves(router, number)
-    ):
-        # After a SWAPDB, the retry would delete the keys of the other database too.
-        clients.deliver_error([request], INDETERMINATE)
-        return
     connection.skip_on_retry(request.commands[0], numbers)
     clients.requeue_maybe_executed(request, request.commands)
-
-
-def _serves(router: KeyRouter, number: int) -> bool:
-    return router.serving_handle(number) is not router.unknown_placeholder
 
 
 def _emptied_before(request: ClientRequest) -> frozenset[int]:

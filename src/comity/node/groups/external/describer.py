@@ -82,7 +82,7 @@ def _store(engine: Engine, claim: Claim, wanted: Description) -> bool:
     try:
         if is_attachable(engine):
             advance(engine, claim, wanted)
-    except (Rejected, Fenced):
+    except Rejected, Fenced:
         return False  # A full or read-only backend must still serve what it can.
     except EngineError as error:
         raise Unavailable(str(error)) from None  # The caller's own request was not sent.

@@ -55,6 +55,7 @@ class DirectOperations:
         info, level, protocol = first.info, first.level, first.protocol
         writes = "write" in info.command.flags
         must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
+        must_check = must_check or group.jobs.pacer.is_active
         max_output_bytes = 0 if must_check or group.throttle.allowances else group.bounds.register_bytes
         if info.command.name in COPYING_COMMANDS and any(each.is_from_tool for each in requests):
             max_output_bytes = 0  # Only the general path makes a `CopyPayload`.

@@ -9,7 +9,7 @@ from comity.node.runtime.messages.core import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.compat.cursors import Cursor
 from comity.store.compat.glob import matcher
-from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_EXACT_COUNT, MAX_REPLY_BYTES
+from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_REPLY_BYTES
 
 RANDOMKEY_PAGE_RECORDS = 16
 ANY_STORED = b"comity-stored"
@@ -22,8 +22,8 @@ class KeyWalk:
     The constructor raises `CommandError` for invalid arguments.
     """
 
-    def __init__(self, request: ClientRequest, number: int, short_cursors: bool = True) -> None:
-        self._cursor = Cursor(0, short_cursors)
+    def __init__(self, request: ClientRequest, number: int, order: int | None = None) -> None:
+        self._cursor, self._order = Cursor(0, is_short=True), order
         self.client_request = request
         self.name = request.info.name
         self.position = 0
@@ -58,7 +58,7 @@ class KeyWalk:
         if self.name == "keys":
             self.pattern = args[1]
         elif self.name == "scan":
-            options = scan_options(args, self._cursor.is_short)
+            options = scan_options(args, True, self._order)
             self._cursor = options.cursor
             self.position, self.records_per_page = options.cursor.position, min(options.count, PAGE_RECORDS)
             self.pattern, self.type_name = options.pattern, options.type_name
@@ -80,12 +80,7 @@ class KeyWalk:
         self.position = following
         if self.name == "dbsize":
             self._key_count += len(keys)
-            done = following == END_POSITION or self._key_count > MAX_EXACT_COUNT
-            return (
-                resp.integer(self._key_count * HASH_SPACE_SIZE // (following or HASH_SPACE_SIZE))
-                if done
-                else None
-            )
+            return resp.integer(self._key_count) if following == END_POSITION else None
         if self.name == "randomkey":
             return self._random_key_reply(keys, following)
         found = [resp.bulk(entry.key) for entry in keys if self.type_name in (b"", entry.type_name)]

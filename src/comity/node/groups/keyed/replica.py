@@ -24,7 +24,6 @@ from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
 from comity.node.groups.disk_jobs import StorageJobs
-from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
 from comity.node.groups.keyed.cold_keys import ColdKeys
 from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
@@ -208,8 +207,6 @@ class KeyedReplica(KeyedReplicaBase):
         if "basic" in route.command.flags and len(args) <= 3:
             return None
         reason = self._rejection_reason(request.level, route.command, args)
-        if route.name == "client" and args[2].startswith(NODE_CLIENT_PREFIX):
-            return INDETERMINATE  # A log may have executed it before the keys were migrated here.
         if reason is None:
             max_bytes = self.bounds.waiting_bytes
             if route.name == "mget" and len(keys) > 1 and self._estimate_bytes(route, args, keys) > max_bytes:
@@ -308,7 +305,7 @@ class KeyedReplica(KeyedReplicaBase):
         )
         owner.fetch = fetch
         self.pending_requests[owner.number] = owner
-        must_queue = self.waiting_for_capacity and self.throttle.allowances and _throttled_keys(request)
+        must_queue = self.waiting_for_capacity and self.limits_writes and _throttled_keys(request)
         if not must_queue and self._may_begin(request):
             self._start_request(owner)
         else:
@@ -345,9 +342,17 @@ class KeyedReplica(KeyedReplicaBase):
             return False
         if self.throttle.allowances and self._is_throttled(request):
             return False
-        return not self.jobs.disk_is_behind or not any(
-            "write" in route.command.flags for route, _, _ in request.validated
+        if self.jobs.disk_is_behind:
+            return not any("write" in route.command.flags for route, _, _ in request.validated)
+        pacer = self.jobs.pacer
+        return not (pacer.is_active and _throttled_keys(request)) or pacer.try_admit(
+            self, request.size, request.arrived_ns
         )
+
+    @property
+    def limits_writes(self) -> bool:
+        """Whether writes must take turns, because clean-up or storage is behind."""
+        return bool(self.throttle.allowances) or self.jobs.pacer.is_active
 
     def _is_throttled(self, request: ClientRequest) -> bool:
         return self.throttle.decide_to_hold_writes(self.context.now_ns) and _throttled_keys(request) > 0
@@ -856,6 +861,9 @@ class KeyedReplica(KeyedReplicaBase):
 
     def health(self) -> str:
         return self.core.unready_reason()
+
+    def write_health(self) -> str:
+        return self.core.unwritable_reason(self.level)
 
     def digest(self) -> tuple[int, bytes]:
         """Return the number of the last WAL record and a digest of the clients' values on this replica."""

@@ -240,6 +240,21 @@ class BatchQueue:
         self.closed_batches = deque([builder for builder in self.closed_batches if builder.commands])
         return removed
 
+    def extract(self, requests: list[ClientRequest]) -> BatchBuilder:
+        """Move queued requests of one RESP version into a batch of their own, which must leave at once."""
+        chosen = set(requests)
+        sizes = {
+            builder: builder.size - sum([run.size for run in builder.requests if run in chosen])
+            for builder in (*self.closed_batches, *self.builders.values())
+        }
+        self.remove(chosen.__contains__)
+        for builder, size in sizes.items():
+            builder.size = max(0, size)
+        commands = list(chain.from_iterable(map(_commands, requests)))
+        self.waiting_commands += len(commands)
+        size = sum(map(_size, requests))
+        return BatchBuilder(requests[0].protocol, commands=commands, requests=requests, size=size)
+
     def requests(self) -> list[ClientRequest]:
         """Return all requests."""
         return [run for each in (*self.closed_batches, *self.builders.values()) for run in each.requests]

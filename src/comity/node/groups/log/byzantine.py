@@ -273,7 +273,7 @@ def batches_of(request: Request) -> list[Batch]:
     except msgspec.MsgspecError:
         return []
     if any(batch.ticket_records for batch in batches):
-        return []  # Nothing is proxied here, and replicas of earlier releases find such a request malformed.
+        return []  # Nothing is proxied here, and stored blocks must replay as they first ran.
     return [batch for batch in batches if batch.origin == request.node]
 
 

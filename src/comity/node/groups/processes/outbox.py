@@ -30,6 +30,29 @@ class Message(NamedTuple):
         """What counts toward the limits."""
         return len(self.channel) + len(self.text) + OVERHEAD_BYTES
 
+    @property
+    def mark(self) -> bytes:
+        """Empty, except in a `MarkedMessage`."""
+        return b""
+
+
+class MarkedMessage(Message):
+    """A message with a mark from `runtime.message_marks`. Other processes read only three fields."""
+
+    _mark: bytes
+
+    @classmethod
+    def of(cls, message: Message, mark: bytes) -> MarkedMessage:
+        """Return a copy of a message that has a mark."""
+        marked = cls(*message)
+        marked._mark = mark
+        return marked
+
+    @property
+    def mark(self) -> bytes:
+        """What identifies the message in every attempt of its transaction."""
+        return self._mark
+
 
 @dataclass(eq=False)
 class Outbox:
@@ -38,6 +61,9 @@ class Outbox:
     size_bytes: int = 0
     has_dropped: bool = False
     """Whether messages before the first were lost. The caller resets this when it reports the loss."""
+    added: int = 0
+    removed: int = 0
+    """How many messages have ever been queued, and how many of those have been taken or dropped."""
     _queue: deque[tuple[int, Message]] = field(default_factory=deque)
     """Each message with the time of its publication."""
 
@@ -50,6 +76,7 @@ class Outbox:
         """Queue a message."""
         self._queue.append((now_ns, message))
         self.size_bytes += message.size_bytes
+        self.added += 1
 
     def trim(self, now_ns: int) -> None:
         """Drop the oldest messages while they are too old, or too much waits behind them."""
@@ -77,4 +104,5 @@ class Outbox:
     def _pop(self) -> Message:
         _, message = self._queue.popleft()
         self.size_bytes -= message.size_bytes
+        self.removed += 1
         return message

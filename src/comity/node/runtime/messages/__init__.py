@@ -2,8 +2,8 @@
 
 `core.py` has most of those between nodes. The other modules have the messages of one subject each:
 
-    Requests        batched_read, confirmation, outcome, event
-    Links           flow, incarnation
+    Requests        batched_read, confirmation, outcome, event, publication
+    Links           flow, formation, incarnation
     Upkeep          index, progress, repair, scrub
     The dashboard   history
     Other programs  backup, export

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import WITH_ENGINES
 from comity.node.runtime.messages.scrub import Divergence
 from comity.replica import Committed
 from comity.store.payloads.batches import Natural
+from comity.version import __version__
 
 CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 """The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""
@@ -19,6 +19,8 @@ CHECK_TARGET = "CHECK"
 """The argument of COMITY.BACKUP that asks the backup process to check its target now."""
 IS_MISSING = "MISSING"
 """The argument of COMITY.BACKUP that asks whether the node expects a backup that has never started."""
+STANDBY_FORMAT = "STANDBY"
+"""The argument of COMITY.BACKUP after which a follower gives its standby's identity and format."""
 NEVER_STARTED = (
     "the cluster should have a backup, but none has started; start its service and read its log, or to do "
     "without a backup, run `comity backup stop`"
@@ -39,10 +41,10 @@ MAX_OPEN_SNAPSHOTS = 16
 Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
 ANY_TERM = (1 << 62) - 1
-"""In a `Fetch`, matches every term, since cluster format 13."""
+"""In a `Fetch`, matches every term."""
 CHECKSUM_PREFIX = b"checksum:"
 """If a `Fetch` with `ANY_TERM` wants only the newest entry that has expired, it gets a no-op instead. The
-payload is this, and the checksum of the last command up to there, in decimal. Earlier releases skip it.
+payload is this, and the checksum of the last command up to there, in decimal.
 """
 Text = Annotated[str, msgspec.Meta(max_length=1000)]
 
@@ -77,19 +79,23 @@ class Progress(msgspec.Struct, frozen=True):
     checked_age_ms: Natural | None = msgspec.field(name="checked_age_ms", default=None)
     """The time since the last successful check of the target's objects began, or None if there was none."""
     version: Text = msgspec.field(name="version", default="")
-    """The version of the backup process. Releases before 0.4 report none."""
+    """The version of the backup process."""
     is_outdated: bool = msgspec.field(name="is_outdated", default=False)
     """Whether the backup process is older than the node, which sets this field."""
     copied_bytes: Natural = msgspec.field(name="copied_bytes", default=0)
     """How much has been copied of the snapshots in progress, and of a long stretch of the logs."""
     cleanup_error: Text = msgspec.field(name="cleanup_error", default="")
-    """Why expired or compacted objects stay in the target. Releases before 0.6 omit and ignore it."""
+    """Why expired or compacted objects stay in the target."""
     login_error: Text = msgspec.field(name="login_error", default="")
-    """Why the nodes reject new connections of the process. Releases before 0.6 omit and ignore it."""
+    """Why the nodes reject new connections of the process."""
     disk_machine: Text = msgspec.field(name="disk_machine", default="")
-    """The machine whose own disk has the target, if any. Releases before 0.8 omit and ignore it."""
+    """The machine whose own disk has the target, if any."""
     suspect_points: Text = msgspec.field(name="suspect_points", default="")
-    """Which recovery points may have copied a wrong replica. Releases before 0.8 omit and ignore it."""
+    """Which recovery points may have copied a wrong replica."""
+    uncovered: Text = msgspec.field(name="uncovered", default="")
+    """The keyspaces in external backends, which the backup lacks."""
+    open_choices: Text = msgspec.field(name="open_choices", default="")
+    """What the backup exposes or lacks without the operator's consent. Releases before 0.9 ignore it."""
 
     @property
     def pid(self) -> int | None:
@@ -101,6 +107,11 @@ class Progress(msgspec.Struct, frozen=True):
     def host(self) -> str:
         """The name of the backup process's host, or "" if `process` names none."""
         return self.process.partition(" on ")[2]
+
+
+def export_progress() -> Progress:
+    """Return what an export or a follower reports: only its release, for which an upgrade may wait."""
+    return Progress(version=__version__)
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -135,9 +146,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     holders: int = 0
     fixed: bool = False
     write_quorum: int = 0
-    """The number of replicas that have a write when it is acknowledged. It is 0 for a log-replicated group,
-    and in the response of an older release.
-    """
+    """The number of replicas that have a write when it is acknowledged. It is 0 for a group with a log."""
 
 
 class Greeting(msgspec.Struct, frozen=True, array_like=True):
@@ -153,20 +162,24 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[int, Group] | None
     heard: tuple[int, ...] | None = None
     """The peers that this node has heard from recently; None if the response omits them."""
-    format: int = WITH_ENGINES
+    format: int = 7
     """The cluster format version that the node writes. The default is that of the release that omits it."""
     waiter: int = 0
     """The number of the latest command that waits for `PointStored`, or 0 if none does."""
     directories: tuple[str, ...] | None = None
     """The random names of the members' data directories, which tell clusters apart. Only exports get them."""
     leads: tuple[int, ...] = ()
-    """The groups whose logs this node leads. Releases before format 11 omit and ignore it."""
+    """The groups whose logs this node leads."""
     wants_check: bool = False
     """Whether the node has received `CHECK_TARGET` since its last response."""
     wall_ms: int = 0
-    """The node's corrected Unix time, or 0 until it has checked its clock. Releases before 0.7 omit it."""
+    """The node's corrected Unix time, or 0 until it has checked its clock."""
     divergences: tuple[Divergence, ...] = ()
-    """What scrubs have found in this node's groups. Releases before 0.8 omit and ignore it."""
+    """What scrubs have found in this node's groups."""
+    is_encrypted: bool | None = None
+    """Whether the node encrypts its data at rest."""
+    external: tuple[str, ...] = ()
+    """With `groups`, the labels of the keyspaces in external backends. Releases before 0.9 omit it too."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):
@@ -202,7 +215,7 @@ class BarrierPlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinBarrier(Request, frozen=True, tag="Join"):
-    """A request to take part in a barrier after `delay_ms`, since cluster format 11. It is answered with the
+    """A request to take part in a barrier after `delay_ms`. It is answered with the
     `LogPosition` of each log, or with None if some leader was not heard from.
     """
 
@@ -234,7 +247,7 @@ class Fetch(Request, frozen=True, tag="Fetch"):
 
 
 class FetchMore(Fetch, frozen=True, tag="FetchMore"):
-    """A `Fetch` whose reply may have `scale` times `MAX_REPLY_BYTES`, since cluster format 11."""
+    """A `Fetch` whose reply may have `scale` times `MAX_REPLY_BYTES`."""
 
     scale: Annotated[int, msgspec.Meta(ge=1, le=MAX_FETCH_SCALE)]
 
@@ -253,7 +266,7 @@ class ReadSnapshot(Request, frozen=True, tag="Lend"):
 
 
 class ContinueSnapshot(Request, frozen=True, tag="Continue"):
-    """A request for the next `count` chunks of the snapshot that was last read, since cluster format 11.
+    """A request for the next `count` chunks of the snapshot that was last read.
 
     It needs no cursor, so it can be sent before earlier chunks arrive. The response lists (cursor, chunk)
     pairs, and is empty if the snapshot has ended or is unavailable.

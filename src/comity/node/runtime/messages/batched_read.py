@@ -1,4 +1,4 @@
-"""The messages of `comity.node.groups.batched_reads`. Since format 11."""
+"""The messages of `comity.node.groups.batched_reads`."""
 
 from __future__ import annotations
 

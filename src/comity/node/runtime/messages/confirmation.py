@@ -1,4 +1,4 @@
-"""The messages of `comity.node.groups.log.confirmations`. Since format 11."""
+"""The messages of `comity.node.groups.log.confirmations`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of `comity.node.commands.pubsub.event_relay`, from format 11 on."""
+"""The messages of `comity.node.commands.pubsub.event_relay`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of flow control, see `comity.node.runtime.flow`. Only for nodes that read format 11."""
+"""The messages of flow control, see `comity.node.runtime.flow`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The messages of `comity.node.control.index_expiry`. Since format 12."""
+"""The messages of `comity.node.control.index_expiry`."""
 
 from __future__ import annotations
 

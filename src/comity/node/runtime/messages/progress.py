@@ -1,4 +1,4 @@
-"""The messages of `comity.node.control.old_copies`. Since format 15."""
+"""The messages of `comity.node.control.old_copies`."""
 
 from __future__ import annotations
 

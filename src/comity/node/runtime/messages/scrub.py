@@ -120,7 +120,7 @@ class ScrubStatus(msgspec.Struct, frozen=True):
     period_s: int
     """The time within which all data is read, or 0 if scrubs run only on request."""
     compares: bool
-    """Whether replicas are compared, which starts at `comity upgrade finalize`."""
+    """Whether replicas are compared. Always True."""
     is_verifying: bool
     """Whether a pass over the files is in progress or requested."""
     verified_bytes: int

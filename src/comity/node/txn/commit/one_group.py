@@ -194,13 +194,17 @@ class GroupCommitter(Stage):
             self.retries.fail_all(txns, result)
             return []
         if result == resp.OK:
-            self.order.send_all(txns, [txn.reply for txn in txns])
+            if conflict_set.publications:
+                with self.node_commands.awaiting_delivery(txns):
+                    self.order.send_all(txns, [txn.reply for txn in txns])
+                    self.node_commands.publish(conflict_set.publications)
+            else:
+                self.order.send_all(txns, [txn.reply for txn in txns])
             if len(txns) >= MIN_REPLIES_SENT_FIRST:
                 self.replying_epoch = self.context.admission_epoch
                 # The notice's timer cannot fire while the next batch runs. Followers would then apply this
                 # batch just when the leader waits for them to store the next one.
                 group.hasten_commit_notice()
-            self.node_commands.publish(conflict_set.publications)
         elif self.router.serving_handle(group.number).swap_epoch != conflict_set.swap_epoch:
             self.retries.fail_all(txns, HELD)
         else:

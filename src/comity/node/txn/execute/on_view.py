@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter
 
-from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.groups.base import GroupHandle
@@ -57,11 +56,13 @@ class _Attempt:
     """The distinct commands."""
     keys: set[bytes] | None
     """The keys of the watches and of the parts routed so far, or None if they may read any key."""
+    has_due_data: bool = False
+    """Whether data was due to expire, but the log had not expired it yet."""
 
     @property
     def is_timed(self) -> bool:
         """Whether the result depends on the time. A watched key changes when it expires."""
-        return bool(self.txn.watches) or any(info.kind != READ for info in self.infos)
+        return self.has_due_data or bool(self.txn.watches) or any(info.kind != READ for info in self.infos)
 
 
 @dataclass(eq=False)
@@ -139,7 +140,7 @@ class ViewExecutor(Stage):
             or group.installing_snapshot
             or group.frozen
             or (group.access_tracker is not None and any(info.name == "object" for info in attempt.infos))
-            or group.machine.context.format < WITH_WHOLE_REQUESTS
+            or not group.machine.context.runs_requests_whole
         )
 
     def _owns_watches(self, txn: Transaction, group: GroupHandle) -> bool:
@@ -167,7 +168,7 @@ class ViewExecutor(Stage):
         """Wait until the replica is up to date. Then route the next part, or take the view after the last."""
         context, outage, txn, group = self.context, self.clients.outage, attempt.txn, attempt.group
         version, reader, end = context.catalogue_version, new_session(context), start + COMMANDS_PER_PART
-        is_last = end >= len(attempt.commands)
+        is_last, requested_ms = end >= len(attempt.commands), context.wall_ms
         barrier = encode_exec([], []) if is_last and attempt.is_timed else encode_versions(version, [b""])
 
         def on_passed(replies: list[bytes]) -> None:
@@ -183,6 +184,9 @@ class ViewExecutor(Stage):
             ):
                 self.retries.after_failed_view(txn)
             elif not is_last:
+                self._wait_after_part(attempt, end)
+            elif not attempt.is_timed and group.machine.is_behind(requested_ms):
+                attempt.has_due_data = True
                 self._wait_after_part(attempt, end)
             elif all(group.machine.context.unchanged(*read) for _, read in txn.watches):
                 txn.request.connection.session.include(reader.session)

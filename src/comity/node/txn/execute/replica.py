@@ -19,7 +19,6 @@ from functools import partial
 from operator import attrgetter
 
 from comity.formats import resp
-from comity.formats.versions import WITH_KEY_SET_STAMPS, WITH_VALIDATED_LISTINGS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.blocking.clients import BlockedClients
@@ -259,12 +258,8 @@ class ReplicaExecutor(Stage):
     def _new_overlay(self, group: LogReplicaBase, used: Overlay | None = None) -> Overlay:
         """Return an overlay for a run that the log will validate."""
         overlay = self.committer.clock.new_overlay(group, used)
-        if (overlay.format if overlay.has_fixed_format else self.context.format) >= WITH_VALIDATED_LISTINGS:
-            overlay.listings = {}
-            # A stamp could recur in a group that can lose applied entries.
-            overlay.stamps_listings = (
-                overlay.format >= WITH_KEY_SET_STAMPS and not group.guarantees.may_lose_writes
-            )
+        # A stamp could recur in a group that can lose applied entries.
+        overlay.record_listings(may_stamp=not group.guarantees.may_lose_writes)
         return overlay
 
     def _speculate(self, group: LogReplicaBase, queue: SpeculationQueue, txns: list[Transaction]) -> None:

@@ -5,17 +5,14 @@ replica tracks for eviction.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from comity.store.machine.access_tracker import INSPECTING, AccessTracker, asks_for_usage
 from comity.store.scripts.overlay import Overlay
 
-_Reply = TypeVar("_Reply")
 
-
-def call_with_usage(
-    call: Callable[[list[bytes]], _Reply], tracker: AccessTracker, overlay: Overlay, words: list[bytes]
-) -> _Reply | bytes:
+def call_with_usage[Reply](
+    call: Callable[[list[bytes]], Reply], tracker: AccessTracker, overlay: Overlay, words: list[bytes]
+) -> Reply | bytes:
     """Run a command. Keep the keys that it only inspects apart from those that the request has used."""
     if words[0].upper() not in INSPECTING:
         return call(words)

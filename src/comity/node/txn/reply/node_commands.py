@@ -8,7 +8,8 @@ their places in the reply to EXEC. The exceptions are in `_COMMANDS_RUN_BEFORE_C
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from comity.formats import resp
@@ -18,7 +19,8 @@ from comity.node.clients.connection import Connection, Request
 from comity.node.dispatch.local import Commands, entry_of, subcommand_error
 from comity.node.groups.internal_requests import anonymous_session
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
-from comity.node.txn.transaction import QueuedCommands
+from comity.node.runtime.message_marks import MarkedCommand, transaction_mark
+from comity.node.txn.transaction import QueuedCommands, Transaction
 from comity.store.command_table import names_with_flag
 from comity.store.scripts.overlay import NOT_ALLOWED_IN_SCRIPT
 
@@ -53,19 +55,30 @@ class NestedNodeCommands(Commands):
     """Runs a command that the node answers itself, such as PING."""
     count_receivers: Callable[[Connection, list[bytes]], int]
     """Returns the number of receivers that a client's PUBLISH or SPUBLISH command would have now."""
+    hold_publishers: Callable[[Iterable[Connection]], AbstractContextManager[None]]
+
+    def awaiting_delivery(self, txns: Iterable[Transaction]) -> AbstractContextManager[None]:
+        """Return a block in which to `publish`. The replies to `txns` wait for those messages' delivery."""
+        return self.hold_publishers(txn.request.connection for txn in txns)
 
     def publish(self, commands: list[list[bytes]]) -> None:
         """Run the PUBLISH and SPUBLISH commands of a script that has committed."""
         for args in commands:  # The node is the sender: the script's client may have disconnected by now.
             self.run_local(anonymous_session(), self.admission.command_index.by_name[args[0].upper()], args)
 
-    def run_after_commit(self, connection: Connection, commands: QueuedCommands) -> None:
-        """Arrange that the node commands of a transaction run when its EXEC succeeds."""
+    def run_after_commit(self, connection: Connection, commands: QueuedCommands, last: list[bytes]) -> None:
+        """Arrange that a transaction's node commands run when `last`, its EXEC or CLIENT ONCE, succeeds."""
         pending = [
             (position, info, args)
             for position, (info, args) in enumerate(commands)
             if info.kind == LOCAL and runs_after_commit(info, args)
         ]
+        if pending and len(last) > 1:
+            mark = transaction_mark(last[2], last[3], [args for _, args in commands])
+            pending = [
+                (at, info, MarkedCommand(args, mark, at) if info.command.name in PUBLISH_COMMANDS else args)
+                for at, info, args in pending
+            ]
         connection.filter_replies(_AfterCommit(self, connection, pending).on_reply if pending else None)
 
     def run_in_transaction(

@@ -51,6 +51,7 @@ class LockFreeReads(Stage):
         if keys is None or not tries:
             lock()
             return
+        tries = 1 if plan.is_revocable else tries  # Its locks cost no more than another attempt.
         found: Versions = {}
 
         def record(number: int, replies: list[bytes]) -> None:
@@ -121,7 +122,7 @@ class LockFreeReads(Stage):
             if outage.is_active and any(outage.is_outdated(txn.request) for txn in plan.unanswered):
                 self.coordinator.retry(plan, REFUSED, 0)
             elif current == {number: [versions] for number, (_, versions) in found.items()} or (
-                plan.txn.is_repeatable and _only_stamps_of_existing_keys_differ(found, current)
+                _is_plain(plan) and _only_stamps_of_existing_keys_differ(found, current)
             ):
                 self.coordinator.answer([plan])
             elif plan.reexecute is not None and (changed := _groups_with_new_versions(found, current)):
@@ -157,8 +158,13 @@ class LockFreeReads(Stage):
             if (group := self.router.serving_handle(number)) is not self.router.unknown_placeholder
         ]
         request = plan.txn.request
-        session = request.session.fork() if plan.txn.is_repeatable else None  # Later reads must not be older.
+        session = request.session.fork() if _is_plain(plan) else None  # Later reads must not be older.
         read_from_groups(reads, on_read, request.protocol, session)
+
+
+def _is_plain(plan: CommitPlan) -> bool:
+    """Return whether a plan has reads that the client has not put into a transaction."""
+    return plan.txn.is_repeatable or plan.is_revocable
 
 
 def _only_stamps_of_existing_keys_differ(found: Versions, current: dict[int, list[bytes]]) -> bool:

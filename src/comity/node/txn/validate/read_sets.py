@@ -6,15 +6,15 @@ from __future__ import annotations
 
 from itertools import starmap
 
-from comity.formats.versions import WITH_MISSING_KEY_READS
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.node.txn.commit.one_group import ConflictSet
 from comity.node.txn.commit.plans import Parts
 from comity.node.txn.transaction import Transaction
+from comity.store.commands.reports import encode_report
 from comity.store.commands.transfers import DEPART
 from comity.store.scripts.database_overlay import DatabaseOverlay
-from comity.store.scripts.effects import ANY_DELETION, Read, ignoring_deletions, with_format_check
+from comity.store.scripts.effects import ANY_DELETION, Read, with_format_check
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome
 from comity.store.scripts.listings import as_read
 from comity.store.scripts.overlay import Overlay
@@ -44,10 +44,7 @@ def watches_writes(txn: Transaction, overlay: Overlay) -> bool:
 def of_batch(overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
     """Return the read set of transactions that have run on a replica."""
     watches = [read for txn in conflict_set.items.values() for _, read in txn.watches]
-    reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
-    if overlay.format >= WITH_MISSING_KEY_READS:
-        reads = [*map(ignoring_deletions, reads)]
-    return [*watches, *reads, *(overlay.listings or ())]
+    return [*watches, *overlay.reads_to_validate(conflict_set.footprint)]
 
 
 def _read_for(watch: Read, fetched: FetchedKeys) -> Read:
@@ -60,19 +57,22 @@ def _read_for(watch: Read, fetched: FetchedKeys) -> Read:
 
 def of_fetched_keys(
     router: KeyRouter,
-    txn: Transaction,
+    txns: list[Transaction],
     fetched: FetchedDatabases,
     overlay: DatabaseOverlay,
     outcomes: dict[int, Outcome],
 ) -> tuple[Parts, list[GroupHandle]]:
     """Return each group's reads and writes after a run on fetched keys, and the groups that would grow."""
     parts, growing = Parts(), []
+    for number, report in overlay.reports.items():
+        if not (group := router.serving_handle(number)).is_external:
+            parts.of(group).commands.append(encode_report(report))
     for number in sorted(overlay.flushed_groups):
         parts.of(router.serving_handle(number)).commands.append([b"FLUSHDB"])
     # The watched keys are validated at the commit too, even if no command has read them.
     accesses = [
         (database, watch[0], _read_for(watch, fetched[database]), list[list[bytes]]())
-        for database, watch in txn.watches
+        for database, watch in txns[0].watches
     ]
     accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
     needs_memory = overlay.needs_memory
@@ -88,7 +88,8 @@ def of_fetched_keys(
                 part = parts.of(router.serving_handle(number))
                 part.watches.append(as_read(listing, result.digest, result.stamp))
                 part.commands.append([b"DBSIZE"])  # It locks the whole group until the commit.
-    parts.add_receipt(router, txn)
+    for txn in txns:
+        parts.add_receipt(router, txn)
     for part in parts.values():
         if part.commands:
             part.watches = with_format_check(part.watches, overlay.format, not needs_memory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import http.client
 import ipaddress
 import json
 import os
@@ -10,6 +11,7 @@ import pwd
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -66,6 +68,19 @@ def connect(targets: list[tuple[str, int]]) -> list[str]:
     """Return why each (address, port) cannot be reached, or "" for one that can."""
     with ThreadPoolExecutor(16) as pool:
         return list(pool.map(_connect_error, targets))
+
+
+def front_error(address: str, port: int, page: str, authority: str) -> str:
+    """Return why the etcd front on this host does not serve, or ""."""
+    try:
+        context = ssl.create_default_context(cafile=authority)
+        context.check_hostname = False
+        connection = http.client.HTTPSConnection(address, port, timeout=CONNECT_TIMEOUT_S, context=context)
+        connection.request("GET", page)
+        reply = connection.getresponse()
+        return "" if reply.status == http.client.OK else reply.read(300).decode(errors="replace")
+    except (OSError, http.client.HTTPException) as error:
+        return str(error) or "no answer"
 
 
 def try_target(

@@ -7,6 +7,7 @@ units=/etc/systemd/system
 fail() { printf '%s\n' "$*" >&2; exit 1; }
 program_in() { sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' "$@" 2>/dev/null | tail -n 1; }
 services="comity-backup $(ls $units 2>/dev/null | sed -n 's/^\(comity-[0-9][0-9]*\)\.service$/\1/p') comity"
+[ ! -e $units/comity-etcd.service ] || services="comity-etcd $services"
 all_units=$(printf "$units/%s.service " $services)
 present_program() {
     program=$(program_in $all_units)
@@ -45,15 +46,16 @@ survey() {
         done
     done
     if is_usable "$1"; then echo "has_release=1"; elif was_complete "$1"; then echo "must_rebuild=1"; fi
+    [ -z "$1" ] || find_python || echo "lacks_python=1"
     echo "free=$(df -Pk "$([ -d $releases ] && echo $releases || echo /opt)" | awk 'NR == 2 { print $4 }')"
 }
 
 # The units hide /home and /root from the services. A Python there, such as a shim of pyenv, may come first on
-# the PATH, so each of its folders is tried.
+# the PATH, so each of its folders is tried. find_python sets $python, or returns 1.
 is_visible() { case $1 in /home/* | /root/* | /tmp/*) return 1 ;; esac; }
 find_python() {
-    suitable='import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
-    for name in $(python_of "$(present_program)") python3 python3.14 python3.13 python3.12 python3.11; do
+    suitable='import ensurepip, sys, venv; sys.exit(sys.version_info[:2] != (3, 14))'
+    for name in $(python_of "$(present_program)") python3 python3.14; do
         folders=$PATH:
         while [ -n "$folders" ]; do
             case $name in /*) python=$name folders= ;; *) python=${folders%%:*}/$name folders=${folders#*:} ;; esac
@@ -62,7 +64,7 @@ find_python() {
             if is_visible "$(readlink -f "$("$python" -I -S -c 'import sys; print(sys.executable)')")"; then return; fi
         done
     done
-    fail "install Python 3.11 to 3.14 outside /home and /root, with its venv module (on Debian, python3-venv)"
+    return 1
 }
 
 # pip_install FOLDER REQUIREMENT [PIP_OPTION...]
@@ -78,6 +80,7 @@ pip_install() {
 # before it is complete. A rebuild keeps the packages of the earlier Python, which a service may still be using.
 put() {
     if is_usable "$1"; then cat >/dev/null; return; fi
+    find_python || fail "found no Python 3.14"
     if was_complete "$1"; then
         [ ! -e "$1/complete" ] || mv "$1/complete" "$1/rebuilding"
         rm -rf "$1/wheels" "$1"/bin/python*
@@ -87,9 +90,8 @@ put() {
     fi
     mkdir -p "$1/wheels"
     tar -xmof - -C "$1/wheels"
-    find_python
     "$python" -m venv "$1" >&2
-    # A wheelhouse or a mirror may lack the tested versions, and an earlier release names none.
+    # A wheelhouse or a mirror may lack the tested versions, and a wheel may name none.
     tested=$1/wheels/constraints.txt
     if [ ! -s "$tested" ]; then
         pip_install "$@"
@@ -101,6 +103,23 @@ put() {
     sync -f "$1"
     if [ -e "$1/rebuilding" ]; then mv "$1/rebuilding" "$1/complete"; else : >"$1/complete"; fi
     sync "$1"
+}
+
+# add_extra EXTRA [PIP_OPTION] reads a tar archive of wheels, and adds an extra to the selected environment. The
+# packages that it has keep their versions, because services are using them.
+add_extra() {
+    python=$(python_of "$(present_program)") extra=$1
+    shift
+    [ -n "$python" ] || fail "$(present_program) is not a script of pip; install comity[$extra] there yourself"
+    wheels=$(mktemp -d)
+    trap 'rm -rf "$wheels"' EXIT
+    tar -xmof - -C "$wheels"
+    "$python" -m pip list --disable-pip-version-check --format freeze >"$wheels/present.txt"
+    tested=$("$python" -I -c 'import comity; print(comity.__path__[0])')/constraints.txt
+    set -- -m pip install --quiet --disable-pip-version-check --find-links "$wheels" "$@" \
+        --constraint "$wheels/present.txt" "comity[$extra]"
+    "$python" "$@" --constraint "$tested" 2>/dev/null || "$python" "$@" >&2
+    sync -f "$python"
 }
 
 # describe PROGRAM DESCRIBE

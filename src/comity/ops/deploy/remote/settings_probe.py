@@ -5,6 +5,7 @@ It may use only what every release with installers has.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 from contextlib import suppress
@@ -17,7 +18,8 @@ from comity.server.errors import SettingsError, StartError
 
 def error_in(text: bytes, path: str, data: str, *, is_running: bool, values_only: bool = False) -> str:
     """Return why a node would not start if the file at `path` had this text, or ""."""
-    with open(os.memfd_create("settings"), "wb", buffering=0) as file:
+    # Portable builds of Python, such as uv's, lack `os.memfd_create`.
+    with open(ctypes.CDLL(None).memfd_create(b"settings", 0), "wb", buffering=0) as file:
         file.write(text)
         name = f"/proc/self/fd/{file.fileno()}"
         try:

@@ -9,6 +9,7 @@ Nothing here reads a host, a file or the clock, so a test can enumerate the situ
 
 from __future__ import annotations
 
+import shlex
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -282,6 +283,20 @@ def _check_target(target: str, *used: str) -> None:
         refuse("a restored cluster needs a new target for its backup; correct --backup", 2)
 
 
+def _command_of(request: Request) -> str:
+    """Return the operator's command, without the options that choose a recovery point."""
+    words = ["comity", "deploy", "restore", *request.hosts]
+    words += ["--package", "WHEEL"] if request.hosts else []
+    values = {"--from": request.source, "--backup": request.target, "--users": request.users}
+    words += [word for pair in values.items() if pair[1] for word in pair]
+    flags = {
+        "--engines": request.engines,
+        "--skip-external": request.skip_external,
+        "--practice": request.practice,
+    }
+    return shlex.join([*words, *filter(flags.get, flags)])
+
+
 def recovery_point_ms(situation: Situation, request: Request, start: Start, source: Source) -> int | None:
     """Return the time to restore, given what the host that will read the backup sees. None is the latest.
 
@@ -305,9 +320,15 @@ def recovery_point_ms(situation: Situation, request: Request, start: Start, sour
         )
     listed_ms = start.found.generation.spans_ms if start.found else None
     spans_ms = listed_ms if seen.spans_ms is None else seen.spans_ms
-    if spans_ms is None or (request.partial and at_ms):
+    if spans_ms is None or request.partial:
         return at_ms
     chosen_ms = choose_time_ms(start.source, spans_ms, at_ms)
+    if chosen_ms == spans_ms[-1][1] and (at_ms is None or at_ms > chosen_ms):
+        if seen.later_writes:
+            refuse(seen.later_writes.refusal(_command_of(request)))
+        listed = start.found.generation if start.found else None
+        if seen.spans_ms is None and listed and listed.is_last_restorable and listed.last_ms > chosen_ms:
+            return None  # A listing cannot tell whether the partial points have writes, so the restore does.
     if seen.spans_ms is None and start.found and (at_ms is None or all(last < at_ms for _, last in spans_ms)):
         # A listing lacks the log positions that order several runs, so the restore itself finds the latest
         # point. It does not go back past a damaged one: the plan must show such a loss.

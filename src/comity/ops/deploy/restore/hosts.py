@@ -146,6 +146,7 @@ def check_hosts(plan: Plan, deployment: Deployment, nodes: Sequence[Node], sourc
         facts, is_first = deployment.facts(node), node == nodes[0]
         copy_bytes = source.archive.size_bytes if is_first and source.must_be_copied_to(node) else 0
         checks.check_space(node, facts, copy_bytes)
+        checks.check_key_source(plan, deployment, node)
         # The old data includes a log, so this estimate must not prevent a restore.
         if facts.node.free_bytes < (needed := copy_bytes + (old_bytes * 3 // 2 if is_first else old_bytes)):
             free = f"{facts.node.free_bytes >> 20:,} MiB free"

@@ -28,6 +28,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     partial: bool = False
     engines: bool = False
     practice: bool = False
+    skip_external: bool = False
+    users: str = ""
 
 
 class Record(msgspec.Struct, kw_only=True):

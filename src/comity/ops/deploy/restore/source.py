@@ -13,6 +13,7 @@ from pathlib import PurePosixPath
 import msgspec
 
 from comity.backup.errors import format_time
+from comity.backup.later_writes import LaterWrites
 from comity.backup.lineage import root_of
 from comity.backup.targets import local_path_of
 from comity.ops.deploy import agent
@@ -35,6 +36,7 @@ class Archive(msgspec.Struct, frozen=True, kw_only=True):
     spans_ms: list[tuple[int, int]] | None = None
     """The ranges of its complete recovery points, or None if the host has no comity yet."""
     size_bytes: int = msgspec.field(name="bytes", default=0)
+    later_writes: LaterWrites | None = None
     is_readable_by_root: bool = True
     own_target: str = ""
     """A BACKUP_URL in the operator's settings, which overrides that of the installer."""

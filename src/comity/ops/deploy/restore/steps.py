@@ -26,6 +26,7 @@ from comity.ops.deploy import (
     agent,
     backup_service,
     checks,
+    fronts,
     gateways,
     membership,
     node_settings,
@@ -75,6 +76,8 @@ from comity.ops.profile import has_profile
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.system.files import replace_file
 
+WITHOUT_CHOICES = "0.8."
+"""The release whose `comity restore` lacks --skip-external, --keep-reporting and related options."""
 # A reboot must not start a node on an empty directory. The installer enables the service again.
 _STOP = '[ ! -e "$2" ] || systemctl disable --quiet --now "$1"'
 
@@ -160,7 +163,18 @@ class Steps:
             options.append("--partial")
         if request.engines:
             options.append("--engines")
-        program = release.program if release else self.deployment.facts(first).program
+        if request.users:
+            options.append(f"--users={request.users}")
+        installed = release or self.deployment.facts(first)
+        program = installed.program
+        if not installed.version.startswith(WITHOUT_CHOICES):
+            options.append("--ignore-successors")  # The plan has chosen among them.
+            if request.skip_external or request.practice:
+                options.append("--skip-external")
+            if not request.practice:
+                options.append("--keep-reporting")
+            elif not request.users:
+                options.append("--users=old")  # No node starts on the result.
 
         def build() -> Restored:
             restored = build_node(self.deployment, source, first, program, options)
@@ -200,7 +214,7 @@ class Steps:
             )
         self._plan_build(source, release, at_ms)
         self.plan_swap(release, at_ms)
-        self.plan_start()
+        self.plan_start(release)
 
     def _plan_build(self, source: Source, release: Release | None, at_ms: int | None) -> None:
         first, restore = self.nodes[0], self._builder(source, release, at_ms)
@@ -216,6 +230,8 @@ class Steps:
             self._save(BUILT)
 
         copy = f"fetch a copy from {source.host}, and " if source.must_be_copied_to(first) else ""
+        if self.record.request.engines:
+            self.plan.losses.append("the first step locks the old cluster out of the external backends")
         self.plan.add(
             f"{copy}restore the backup beside the data of {first}; if that fails, nothing is stopped", build
         )
@@ -342,7 +358,7 @@ class Steps:
 
     # -- once the restored cluster may run
 
-    def plan_start(self) -> None:
+    def plan_start(self, release: Release | None) -> None:
         """Plan to start the restored cluster and its backup. These steps move no data aside."""
         deployment, (first, *others) = self.deployment, self.nodes
         self.plan.add(f"start {first}", partial(self._start_first, first))
@@ -362,6 +378,7 @@ class Steps:
             self._start_backup,
         )
         self.plan.add("compare the key counts", self._finish)
+        fronts.plan_update(self.plan, deployment, release)
         self.plan.warnings += map(gateways.after_restore_warning, self.gateways)
 
     def _start_first(self, node: Node) -> None:

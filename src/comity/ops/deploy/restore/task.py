@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from comity.ops.deploy import backup_environment, checks, faults, observation, programs
+from comity.ops.deploy import backup_environment, checks, faults, fronts, observation, programs
 from comity.ops.deploy.deployment import Deployment, NewHost, Node, by_host
 from comity.ops.deploy.drafts import DraftPlan, draft_of
 from comity.ops.deploy.host import Host
@@ -57,8 +57,10 @@ def plan_restore(
         )
     if request.practice and (request.target or request.engines):
         refuse("--practice starts no cluster; leave out --backup and --engines", 2)
+    if request.engines and request.skip_external:
+        refuse("--engines takes over what --skip-external leaves out; pass one of them", 2)
     release = Release.at(package) if package else None
-    options = backup_environment.read(backup_options, deployment.report) if backup_options else ""
+    options = backup_environment.read(backup_options) if backup_options else ""
     planner = _Planner(deployment, hosts, request, release, options, again)
     try:
         return planner.plan()
@@ -98,6 +100,7 @@ class _Planner:
                 plan.add(
                     "test the cluster", partial(draft.cluster.verify, [at.id for at in draft.gateways()])
                 )
+                fronts.plan_update(plan, draft, self.release)
                 plan.result = f"{title_of(record)} has finished already; {AGAIN_ADVICE}"
             case Continue():
                 self._plan_rest(plan, draft, decision)
@@ -116,7 +119,7 @@ class _Planner:
         if decision.moves_data:
             steps.plan_programs(self.release)
             steps.plan_swap(self.release, last.restored.at_ms)
-        steps.plan_start()
+        steps.plan_start(self.release)
 
     def _plan_new(self, plan: Plan, draft: Deployment, situation: Situation, start: Start) -> None:
         request = self.request

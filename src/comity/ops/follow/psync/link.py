@@ -155,7 +155,7 @@ class Link:
         fresh = History(match[1].decode(), int(match[2]), int(match[2]))
         try:
             _receive_snapshot(wire, fresh.snapshot)
-        except (OSError, SpoolError):
+        except OSError, SpoolError:
             fresh.close()
             raise
         self.history = fresh

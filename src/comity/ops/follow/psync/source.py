@@ -48,9 +48,6 @@ END_WAIT_S, END_POLL_S = 0.5, 0.001
 """How long an attempt to end waits for the copies to reach its probe: in all, and at a time."""
 TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
 """These are short, because a server that has failed holds up the search for its successor."""
-COUNTED_AS_REPLICA = (
-    "the source counts this import for min-replicas-to-write, so writes need one fewer real replica"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,8 +96,6 @@ class PsyncSource:
         self._has_blocked = False
         """Whether `block_writes` was called since the last mark."""
         self._end = _End(needs_block=False)
-        self.warnings: list[str] = []
-        """What the operator should know about the import's effect on the source."""
         with ExitStack() as stack:
             directory = stack.enter_context(TemporaryDirectory(prefix="comity-follow-"))
             self._root = ScratchStore(directory, encrypted=True)
@@ -365,8 +360,6 @@ class PsyncSource:
             connection = servers.connection(address)
             if servers.is_comity or "master_replid" not in connection.info(b"replication"):
                 raise PsyncForbiddenError("the source does not report its replication offset in INFO")
-            if 0 < int(connection.setting(redis_block.REPLICAS) or 0) < redis_block.BLOCKING:
-                self.warnings = [COUNTED_AS_REPLICA]
         self._discover()
         for shard in self._layout.shards.values():
             shard.link.answered.wait()

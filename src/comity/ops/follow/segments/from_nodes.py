@@ -11,7 +11,7 @@ from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
 from comity.backup.node_client import Nodes
 from comity.backup.service import RETRY_S
-from comity.node.runtime.messages.backup import EXPORT_RUN, Greeting, Progress
+from comity.node.runtime.messages.backup import EXPORT_RUN, Greeting, export_progress
 from comity.ops.export.snapshot import MAX_SNAPSHOT_ATTEMPTS, QUICK_RETRY_WINDOW_S, SEGMENT_BYTES
 from comity.ops.follow.segments.inbox import Inbox
 from comity.ops.follow.source import SourceLostKeysError
@@ -47,7 +47,7 @@ class NodesOrigin:
         self.problem = ""
         self._nodes = nodes
         packer = Packer(EXPORT_RUN, self._store, SEGMENT_BYTES)
-        self._capture = _OneClusterCapture(nodes, seeds, packer, Progress)
+        self._capture = _OneClusterCapture(nodes, seeds, packer, export_progress)
         self._inbox: Inbox | None = None
         self._progress_s = nodes.now_s()
         """The monotonic time of the last complete recovery point or piece of a snapshot."""
@@ -90,6 +90,10 @@ class NodesOrigin:
         """Capture more often for a while, and return the present time by the clock of the recovery points."""
         self._marked_s = self._nodes.now_s()
         return self._nodes.wall_ms() + 1
+
+    def later_writes(self) -> str:
+        """Return "", because no partial recovery point is stored where a restore could read it."""
+        return ""
 
     def receive_last(self, inbox: Inbox) -> None:
         """Do nothing, because every complete recovery point was delivered when it was captured."""

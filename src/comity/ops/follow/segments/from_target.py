@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError, DamageError, TargetError
 from comity.backup.format import WHOLE, BundleName, PackName, superseded
+from comity.backup.later_writes import find_later_writes
 from comity.backup.point_order import in_order, newest_recovery_point
 from comity.backup.transfer_pool import TransferPool
 from comity.ops.follow.segments.inbox import Inbox
@@ -112,6 +114,14 @@ class TargetOrigin:
         """Poll more often, and return the present time by the clock of the recovery points."""
         self._hurry_until_s = time.monotonic() + HURRY_S
         return self._backup_clock_ms()
+
+    def later_writes(self) -> str:
+        """Describe the writes that only partial points hold. A target that cannot be read holds none."""
+        archive, later = self._archive, None
+        with suppress(BackupError):
+            later = find_later_writes(archive, archive.list_packs())
+        key = " --encryption-key SOURCE" if archive.has_key else ""
+        return later.how_to_keep(f"comity restore {archive.url}{key} --config FILE") if later else ""
 
     def receive_last(self, inbox: Inbox) -> None:
         """Deliver what the target has gained since the last call of `receive`."""

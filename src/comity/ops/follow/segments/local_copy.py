@@ -14,7 +14,6 @@ from comity.backup.image import Image, apply_commands
 from comity.backup.replay import Replay
 from comity.keyspaces import databases
 from comity.ops.follow.source import Changes, Stored, in_order
-from comity.ops.transfer.report import NO_DATABASE
 from comity.placement import Shards
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.engines import Engine
@@ -29,7 +28,6 @@ MEMORY_BYTES = 8 << 20
 MAX_SCAN_SEGMENTS = 20_000
 """The most segments with a leaderless group's values that one scan of that group may span."""
 SWEEP_KEYS = 1000
-EXTERNAL_REASON = "its keys are in an external backend, which cannot be followed"
 
 
 class LocalCopy:
@@ -43,6 +41,8 @@ class LocalCopy:
         self.point: RestorePoint | None = None
         self.image = Image({})
         self.changes = Changes()
+        self.was_encrypted = False
+        """Whether a segment has said that the cluster's nodes encrypt their data at rest."""
         self.client_writes = 0
         """A count that grows whenever keys change other than by expiry."""
         self.keyspaces: dict[int, dict[str, Shards]] = {}
@@ -100,6 +100,7 @@ class LocalCopy:
 
     def _apply(self, replay: Replay, number: int, pack: Pack) -> None:
         machines = replay.image.machines
+        self.was_encrypted |= pack.is_source_encrypted
         for group in {
             piece.group for piece in pack.pieces if isinstance(piece, KeyedValues)
         } & machines.keys():
@@ -111,9 +112,6 @@ class LocalCopy:
         """Switch to the catalogue of a new point. Any key may have changed in a database whose keyspaces or
         shards differ, because a migration's source can be gone before its last entries were captured.
         """
-        known = self.image.external_keyspaces if self.point is not None else {}
-        for name in sorted(image.external_keyspaces.keys() - known):
-            self.changes.losses.append((NO_DATABASE, b"keyspace " + name.encode(), EXTERNAL_REASON))
         before, self.keyspaces, self._database_by_group = self.keyspaces, {}, {}
         for name, shards in image.shard_maps.items():
             database = databases.database_of(image.catalogue, name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,10 +19,10 @@ from comity.ops.backup_control import cluster_id
 from comity.ops.follow import comity_block
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
-from comity.ops.follow.segments.source import SegmentSource
+from comity.ops.follow.segments.source import Primary, SegmentSource
 from comity.ops.follow.source import WritesNotBlockedError
 from comity.ops.transfer.connection import BulkConnection, connection_pool, is_error
-from comity.ops.transfer.servers import parse_address, serving_first
+from comity.ops.transfer.servers import PROBE_TIMEOUTS, parse_address, serving_first
 from comity.ops.transfer.target import Target
 
 Options = Mapping[str, Any]
@@ -63,13 +64,27 @@ class _Cluster:
         for address in others:
             try:
                 return self._call_at(address, args)
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 continue
         return self._call_at(last, args)
 
     def _call_at(self, address: str, args: tuple[bytes, ...]) -> Any:
         with closing(BulkConnection(self._options_for(address))) as connection:
             return connection.call(*args)
+
+    def answers(self) -> bool:
+        """Return whether a node replies, if only with an error. Later commands try that node first."""
+        for address in list(self._addresses):
+            try:
+                with closing(BulkConnection(self._options_for(address) | PROBE_TIMEOUTS)) as connection:
+                    connection.call(b"PING")
+            except redis.AuthenticationError, redis.BusyLoadingError, redis.ResponseError:
+                pass
+            except redis.ConnectionError, redis.TimeoutError:
+                continue
+            self._addresses = {address: None} | self._addresses
+            return True
+        return False
 
     def backup_progress(self) -> Progress | None:
         """Return the status of the cluster's backup, if it has one. Raise an error reply."""
@@ -86,6 +101,11 @@ class _Cluster:
             raise WritesNotBlockedError(str(error)) from None
 
 
+def any_answers(nodes: Sequence[Options]) -> bool:
+    """Return whether one of these nodes replies, if only with an error."""
+    return any(_Cluster(each).answers() for each in nodes)
+
+
 def from_cluster(options: Options) -> SegmentSource:
     """Follow a running cluster. Raise `BackupError` if the user may not, or an error of redis-py."""
     cluster = _Cluster(options)
@@ -93,14 +113,15 @@ def from_cluster(options: Options) -> SegmentSource:
         cluster.backup_progress()
     except redis.ResponseError as error:
         raise BackupError(f"following a comity cluster needs the command COMITY.BACKUP: {error}") from None
-    return SegmentSource(NodesOrigin(RespNodes(cluster.connect), [cluster.seed]), cluster.block)
+    origin = NodesOrigin(RespNodes(cluster.connect), [cluster.seed])
+    return SegmentSource(origin, cluster.block, primary=Primary(cluster.answers, cluster.block))
 
 
 def from_backup(
     url: str, encryption_key: str, primary: Options | None, target: Target, others: Sequence[Options] = ()
 ) -> SegmentSource:
-    """Follow the backup at a URL. Only a cutover contacts the `primary`, or `others` of its cluster's nodes.
-    Raises `BackupError`.
+    """Follow the backup at a URL. Only a cutover or a promotion contacts the `primary`, or `others` of its
+    cluster's nodes. Raises `BackupError`.
     """
     archive = archive_at(url, encryption_key)
     archive.list_objects()  # This reports a wrong URL or key at once.
@@ -113,13 +134,18 @@ def from_backup(
     def serving() -> _Cluster:
         return _Cluster(serving_first([dict(each) for each in (primary, *others)])[0])
 
-    def block() -> None:
-        cluster = serving()
-        _progress_for_cutover(cluster, archive.url)
+    def block(cluster: _Cluster) -> None:
         _require_backed_up_cluster(cluster, archive)
         cluster.block()
 
-    return SegmentSource(TargetOrigin(archive, lambda: _backup_clock_ms(serving(), archive.url)), block)
+    def block_for_cutover() -> None:
+        cluster = serving()
+        _progress_for_cutover(cluster, archive.url)
+        block(cluster)
+
+    answers = partial(any_answers, (primary, *others))
+    origin = TargetOrigin(archive, lambda: _backup_clock_ms(serving(), archive.url))
+    return SegmentSource(origin, block_for_cutover, primary=Primary(answers, lambda: block(serving())))
 
 
 def _require_other_cluster(archive: Archive, target: Target) -> None:

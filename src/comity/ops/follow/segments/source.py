@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from comity.backup.errors import BackupError
 from comity.backup.gaps import missed_writes_warning
@@ -41,11 +41,23 @@ class Origin(Protocol):
     def mark(self) -> int:
         """Hurry, and return a time such that a recovery point that begins then has all writes so far."""
 
+    def later_writes(self) -> str:
+        """Say which stored writes the last complete recovery point lacks, and how to keep them, or ""."""
+
     def receive_last(self, inbox: Inbox) -> None:
         """Deliver the last complete recovery point, without relying on the cluster."""
 
     def close(self) -> None:
         """Disconnect."""
+
+
+class Primary(NamedTuple):
+    """How a promotion reaches the cluster that the segments come from."""
+
+    answers: Callable[[], bool] = bool
+    """Returns, within a few seconds for each node, whether any node replies."""
+    block: Callable[[], None] = lambda: None
+    """Blocks its writes even if no further recovery point can arrive. Raises `WritesNotBlockedError`."""
 
 
 class SegmentSource:
@@ -61,8 +73,10 @@ class SegmentSource:
         block: Callable[[], None],
         scratch: Path | None = None,
         receiver: Callable[[Callable[[], float], Inbox], Receiver] = Receiver,
+        primary: Primary | None = None,
     ) -> None:
         self._origin, self._block = origin, block
+        self.primary = primary or Primary()
         with ExitStack() as stack:
             path, engine = stack.enter_context(
                 scratch_storage(scratch, encrypted=True, memory_bytes=ENGINE_MEMORY_BYTES)
@@ -114,6 +128,10 @@ class SegmentSource:
                 return
         self._load = None
 
+    def later_writes(self) -> str:
+        """See `Origin.later_writes`."""
+        return self._origin.later_writes()
+
     def stop_at_last_point(self) -> None:
         """Move to the last complete recovery point for good, and resolve its transactions in doubt.
 
@@ -151,11 +169,20 @@ class SegmentSource:
         """Return the names of the Byzantine keyspaces, which the catalogue lacks."""
         return {group.name for group in self._copy.image.groups.values() if group.replication == "byzantine"}
 
-    def dropped_siblings(self, known: Collection[str] = ()) -> dict[str, str]:
-        """Return a warning for each keyspace, except the `known` ones, that has values which `keys` omits."""
+    @property
+    def was_encrypted(self) -> bool:
+        """Whether the cluster is known to encrypt its data at rest, even if its backup does not."""
+        return self._copy.was_encrypted
+
+    def external_keyspaces(self) -> Collection[str]:
+        """Return the names of the keyspaces in external backends, whose keys the copy lacks."""
+        return self._copy.image.external_keyspaces if self._copy.point else ()
+
+    def dropped_siblings(self) -> dict[str, str]:
+        """Return a description for each keyspace that has values which `keys` omits."""
         image = self._copy.image
-        names = [name for each in self._copy.keyspaces.values() for name in each if name not in known]
-        return {name: warning for name in names for warning in image.dropped_siblings(name)}
+        names = [name for each in self._copy.keyspaces.values() for name in each]
+        return {name: text for name in names for text in image.dropped_siblings(name)}
 
     @property
     def warning(self) -> str:

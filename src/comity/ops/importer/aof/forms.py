@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from comity.store.rdb.compact_hashes import as_ordinary_payload
+
 _PRODUCER_OPTIONS = {b"IDMP": 3, b"IDMPAUTO": 2}
 _STREAM_OPTIONS = {
     **_PRODUCER_OPTIONS,
@@ -23,6 +25,8 @@ def in_standard_form(args: list[bytes]) -> list[bytes]:
         return _without_needless_limit(args)
     if args[0] in _WORDS_PER_FIELD:
         return _with_fields_last(args)
+    if args[0] == b"RESTORE" and args[3:]:  # Redis also logs HIMPORT SET in this form.
+        return [*args[:3], as_ordinary_payload(args[3]), *args[4:]]
     return args
 
 

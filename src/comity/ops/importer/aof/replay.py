@@ -161,7 +161,7 @@ class Replay:
             return handler(args)
         except CommandError as error:
             return b"-%b\r\n" % error.text
-        except (ValueError, IndexError, FormatError):
+        except ValueError, IndexError, FormatError:
             return b"-ERR invalid arguments\r\n"
 
     def _run_in_database(self, args: list[bytes]) -> bytes:

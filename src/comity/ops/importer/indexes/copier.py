@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 import redis
 
@@ -91,6 +92,24 @@ class IndexCopier:
                 self._copied.pop(name, None)
             changed += not error
         return changed
+
+    def conflict(self, indexes: Indexes) -> str:
+        """Return what `copy` would replace in the destination, or ""."""
+        target = self.target
+        for name, spec in indexes.items():
+            if isinstance(spec, str) or target.database_for(name[0]) is None:
+                continue
+            server = ServerIndexes(target.call, name[0], target.limits.is_comity)
+            label = repr(index_label(name))[1:]
+            with suppress(redis.ResponseError):  # `copy` fails at the same read.
+                old = server.read(name[1])
+                if old and not old.is_defined_like(spec, compares_analysis=target.limits.is_comity):
+                    return f"the destination has another definition of {label}"
+                if any(server.resolve(alias) not in (None, name[1]) for alias in _aliases(spec)):
+                    return f"an alias of {label} means another index in the destination"
+                if spec.aliases is not None and _aliases(old) - spec.aliases:
+                    return f"the destination has more aliases of {label}"
+        return ""
 
     def forget(self, *, lists_again: bool = False) -> None:
         """Assume nothing about the destination's copies, so that the next `copy` compares them.

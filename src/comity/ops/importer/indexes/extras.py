@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.ops.importer.indexes.spec import UNLISTED, Indexes, index_label
-from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.connection import is_error, is_unknown_command
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.servers import SourceServers
 from comity.ops.transfer.target import Target
 
 SHOWN_NAMES = 5
+UNLISTED_ALIASES = "the source cannot list them; repeat each FT.ALIASADD, or use --follow with PSYNC"
 
 
 class IndexExtras:
-    """Rejects what the source lists, and warns of what it cannot list."""
+    """Rejects what the source has or may have. Only PHONETIC, which no command shows, gets a warning."""
 
     def __init__(self, servers: SourceServers, target: Target) -> None:
         self._servers, self._target = servers, target
@@ -29,14 +32,17 @@ class IndexExtras:
                 continue
             if b"TEXT" in spec.arguments:
                 unknown.add("phonetic matching")  # No command reports PHONETIC.
-            if spec.aliases is None:
-                unknown.add("aliases")  # Redis lists them from 8.10 on.
-            if is_error(reply := servers.call(servers.masters[0], database, (b"FT.SYNDUMP", index))):
-                unknown.add("synonyms")
+            call, name = partial(servers.call, servers.masters[0], database), index_label((database, index))
+            # Redis lists aliases from 8.10 on. Without arguments, the command only shows whether it exists.
+            if spec.aliases is None and not is_unknown_command(call((b"FT.ALIASADD",))):
+                rejected[b"aliases of " + name] = UNLISTED_ALIASES
+            if is_error(reply := call((b"FT.SYNDUMP", index))):
+                if not is_unknown_command(reply):
+                    rejected[b"synonyms of " + name] = f"the source does not say whether it has any: {reply}"
             elif reply:
                 names = [each.decode(errors="replace") for each in reply if isinstance(each, bytes)]
-                label = b"synonyms of %b" % index_label((database, index))
-                rejected[label] = f"synonyms are not supported, such as {', '.join(names[:SHOWN_NAMES])}"
+                shown = ", ".join(names[:SHOWN_NAMES])
+                rejected[b"synonyms of " + name] = f"synonyms are not supported, such as {shown}"
         for label in self._rejected:
             report.withdraw_rejection(NO_DATABASE, label)
         for label, reason in rejected.items():

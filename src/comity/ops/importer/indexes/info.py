@@ -26,7 +26,7 @@ def create_arguments(reply: Any) -> tuple[bytes, ...]:
     try:
         info = as_mapping(reply)
         return tuple(info.get(b"create_arguments") or map(_word, _arguments(info)))
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         raise ValueError("FT.INFO does not describe it as Redis or Valkey does; create it yourself") from None
 
 

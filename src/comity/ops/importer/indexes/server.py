@@ -47,13 +47,13 @@ class ServerIndexes:
         if not self._is_comity:
             send(*spec.redis_arguments)
             return
-        analysis = analysis_of(spec)
+        analysis = analysis_of(spec).encode()
         try:
-            send(ANALYSIS, analysis.encode(), *spec.without_analysis)
+            send(ANALYSIS, analysis, *spec.comity_arguments)
         except redis.ResponseError as error:
-            if analysis != "plain" or phrases.UNKNOWN_ANALYSIS not in str(error):
+            if phrases.UNKNOWN_ONIDLE not in str(error) or spec.parse().deletes_documents:
                 raise
-            send(*spec.redis_arguments)  # An earlier release has no other analysis.
+            send(ANALYSIS, analysis, *spec.without_analysis)  # 0.8.0 always keeps the documents.
 
     def extend(self, name: bytes, old: IndexSpec, new: IndexSpec) -> bool:
         """Try to add the fields that are all that `old` lacks, and return whether that has worked."""

@@ -31,8 +31,15 @@ class IndexSpec(NamedTuple):
 
     @property
     def redis_arguments(self) -> tuple[bytes, ...]:
-        """The arguments for Redis. It would delete the documents along with a TEMPORARY index."""
-        return _without_leading(b"TEMPORARY", self.without_analysis)
+        """The arguments for Redis. A copy there is not TEMPORARY, because the source decides when it ends."""
+        return _without_leading(b"ONIDLE", _without_leading(b"TEMPORARY", self.without_analysis))
+
+    @property
+    def comity_arguments(self) -> tuple[bytes, ...]:
+        """`without_analysis`, but with ONIDLE for any TEMPORARY index, whose default is to delete."""
+        words = self.without_analysis
+        is_implied = words[:1] == (b"TEMPORARY",) and words[2:3] != (b"ONIDLE",)
+        return (*words[:2], b"ONIDLE", b"KEEP", *words[2:]) if is_implied else words
 
     def parse(self) -> Definition:
         """Return the definition without a name, or raise `CommandError`."""

@@ -34,7 +34,7 @@ HEADERS = (
 )
 _STATUS_BY_ERROR_CODE = {"NOPERM": 403, "NOAUTH": 403, "ERR": 400, "WRONGTYPE": 409}
 """Any other error means that the cluster cannot answer now, which is status 503."""
-_CURSOR = re.compile(rb"([0-9]{1,20}(-[0-9]{1,20})?)?")
+_CURSOR = re.compile(rb"([0-9]{1,20}(-[0-9]{1,20})?|x[0-9a-f]{2,2050})?")
 
 Parameters = dict[str, bytes]
 Query = Callable[[Session], Awaitable[queries.Json]]

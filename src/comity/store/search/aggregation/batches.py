@@ -6,7 +6,7 @@ from enum import IntEnum
 
 import msgspec
 
-from comity.store.search.pages import State, payload_of
+from comity.store.search.pages import Stamp, State, payload_of
 from comity.store.state.txn_table import TxnId
 
 
@@ -60,6 +60,7 @@ class Batch(msgspec.Struct, array_like=True):
     """Those that have made the state LOCKED."""
     passed: int = 0
     """The documents, matching or not, from the wanted first key to `next_key`."""
+    stamp: Stamp | None = None
 
 
 _decode_batch = msgspec.msgpack.Decoder(Batch).decode

@@ -1,6 +1,6 @@
 """Merges the shards' batches into one stream of rows.
 
-Shards keep no state between batches. The place in the stream is a key, which means the same however the keys
+Shards keep no place between batches. The place in the stream is a key, which means the same however the keys
 are divided, so a migration neither repeats nor skips a row. Batches grow, so that a small LIMIT reads little,
 and a large result needs few. A shard evaluates the query for each batch, but after the first only in a window
 of documents that is likely to fill it. Otherwise the cost would grow with the square of the matches.

@@ -8,10 +8,10 @@ from itertools import islice
 
 import msgspec
 
-from comity.formats.versions import WITH_FULL_TEXT
 from comity.store.command import command
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_FULL_TEXT
 from comity.store.search.aggregation.batches import Batch, Origin, Wanted
 from comity.store.search.aggregation.loading import Loader, check_size
 from comity.store.search.effort import LOOKUP, Effort
@@ -24,7 +24,7 @@ from comity.store.search.ranking.ranker import Ranker
 from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.selection import Selector, simplified
-from comity.store.search.shard_search import Scope, locking, scope_of
+from comity.store.search.shard_search import Scope, obstacle, scope_of, stamp_of
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
 
@@ -49,17 +49,17 @@ def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
         wanted = _decode_wanted(args[2])
     except msgspec.MsgspecError:
         raise CommandError(b"ERR malformed request for rows") from None
-    index = ctx.search_indexes.get(scope.number)
-    if index is None or not index.is_complete or ctx.search_indexes.deferred:
-        return bulk(_encode(Batch(State.UNKNOWN if index is None else State.INDEXING)))
-    if transactions := locking(ctx, scope, index):
-        return bulk(_encode(Batch(State.LOCKED, transactions=transactions)))
-    effort = Effort(ctx)
+    if (page := obstacle(ctx, scope)) is not None:
+        return bulk(_encode(Batch(page.state, transactions=page.transactions)))
+    index, effort = ctx.search_indexes[scope.number], Effort(ctx)
     try:
         effort.spend(len(args[5]) + len(args))
         search = parse_search(index.definition, args[3:], ctx.rows.report_progress)
-        visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
-        return bulk(_encode(_batch(visible, search, wanted, scope.statistics)))
+        is_scored = any(column.origin is Origin.SCORE for column in wanted.columns)
+        visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes, is_scored)
+        batch = _batch(visible, search, wanted, scope.statistics)
+        batch.stamp = stamp_of(ctx, scope)
+        return bulk(_encode(batch))
     finally:
         effort.charge()
 

@@ -37,10 +37,11 @@ class Census:
     def statistics(self, search: Search) -> Statistics:
         """Return the counts that the scores of a search depend on."""
         found = Statistics(self._live(b""))
-        changed = self._add_changed(found)
-        if SCORERS[search.scorer].uses_average_length:
+        wanted, uses_length = list(self._wanted(search)), SCORERS[search.scorer].uses_average_length
+        changed = self._add_changed(found, None if uses_length else {term.field for term in wanted})
+        if uses_length:
             found.length += self._live_length()
-        for term in self._wanted(search):
+        for term in wanted:
             for text in self._texts(term, changed):
                 if (prefix := terms.text_prefix(term.field, text)) in found.entries:
                     continue
@@ -74,12 +75,15 @@ class Census:
                 length -= frequencies_of(self._weights, indexed.values).length
         return length
 
-    def _add_changed(self, found: Statistics) -> Counter[bytes]:
-        """Add the hashes that have lost fields, and return the prefixes that their entries will have."""
+    def _add_changed(self, found: Statistics, fields: set[int] | None) -> Counter[bytes]:
+        """Add the documents that the trees lack as they are now, and return the prefixes of their terms
+        in some `fields`, or in all.
+        """
         visible = self._visible
         counts: Counter[bytes] = Counter()
-        for keys in chain(visible.due(terms.FIELD_EXPIRY), visible.due(terms.FAILED_FIELD_EXPIRY)):
-            for now in filter(None, map(visible.extracted, keys)):
+        due = chain(visible.due(terms.FIELD_EXPIRY), visible.due(terms.FAILED_FIELD_EXPIRY))
+        for keys in collected(chain(due, [visible.oversized]), self._effort).chunks():
+            for now in filter(None, (visible.extracted(key, analysed=fields) for key in keys)):
                 frequencies, held = frequencies_of(self._weights, now.values), len(counts)
                 found.documents += 1
                 found.length += frequencies.length

@@ -1,4 +1,4 @@
-"""Loads and verifies the stemmer, whose results replicas store. See docs/decisions/043-stemming.md."""
+"""Loads and verifies the stemmer, whose results replicas store. See store/search/text/README.md."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import pairwise
 
-from comity.store.search.limits import MAX_DOCUMENT_STEMMED_BYTES, MAX_STEMMED_WORD_BYTES
+from comity.store.search.limits import MAX_STEMMED_WORD_BYTES
 from comity.store.search.options import over_limit
 from comity.store.search.text.snowball import load_stemmer
 
@@ -59,10 +59,10 @@ def stems_in(texts: Iterable[list[bytes]]) -> dict[bytes, bytes]:
 class DocumentStems:
     """Stems the texts of one document."""
 
-    def __init__(self, language: str, stemmer: Stemmer) -> None:
+    def __init__(self, language: str, stemmer: Stemmer, max_bytes: int) -> None:
         self._language, self._stemmer = language, stemmer
         self._terms: dict[bytes, tuple[bytes, ...]] = {}
-        self._remaining_bytes = MAX_DOCUMENT_STEMMED_BYTES
+        self._max_bytes = self._remaining_bytes = max_bytes
 
     def added_to(self, words: list[bytes]) -> list[bytes]:
         """Return the words, each followed by its stem if that differs. Raise `CommandError` at the limit."""
@@ -74,7 +74,7 @@ class DocumentStems:
         ]
         self._remaining_bytes -= sum(map(len, new))
         if self._remaining_bytes < 0:
-            raise over_limit(b"the length of the words to stem", MAX_DOCUMENT_STEMMED_BYTES)
+            raise over_limit(b"the length of the words to stem", self._max_bytes)
         for word in new:
             stem = self._stemmer(self._language, word)
             terms[word] = (word,) if stem == word else (word, STEM_MARK + stem)

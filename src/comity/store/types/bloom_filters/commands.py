@@ -9,12 +9,12 @@ from functools import partial
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK, array, boolean, mapping, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_BLOOM_FILTERS
 from comity.store.command import INSERT_ACCESS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MIN, arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import ZERO, bulk, error, joined_bulks
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_BLOOM_FILTERS
 from comity.store.state.context import CommandContext
 from comity.store.types.bloom_filters.header import (
     MAX_EXPANSION,

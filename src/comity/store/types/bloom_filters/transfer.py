@@ -8,8 +8,8 @@ from struct import Struct
 from typing import Any, Literal
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_BLOOM_FILTERS
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_BLOOM_FILTERS
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import BAD_FORMAT

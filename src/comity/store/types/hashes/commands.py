@@ -9,7 +9,6 @@ from operator import itemgetter
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_PARSING
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -29,6 +28,7 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_PARSING
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import chain
 from operator import itemgetter
 
-from comity.formats.versions import WITH_INSERTION_ORDER
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
+from comity.store.old_formats import WITH_INSERTION_ORDER
 from comity.store.script_forms import (
     MAX_DIRECT_ELEMENTS,
     MAX_DRAFT_BYTES,

@@ -6,11 +6,11 @@ from functools import partial
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MAX, expiry_error, integer
 from comity.store.compat.expiry_times import CONDITIONS, TIME_FORMS, TimeForm, condition_met
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import member_key
 from comity.store.values.field_ttl import deadline_of, set_deadline

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from itertools import takewhile
 
 from comity.formats.resp import array
-from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MAX, expiry_error, integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, member_key

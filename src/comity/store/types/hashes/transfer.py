@@ -7,7 +7,7 @@ from itertools import chain, islice
 from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_REDIS_8_RDB_TYPES
+from comity.store.old_formats import WITH_REDIS_8_RDB_TYPES
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import ziplist, zipmap
 from comity.store.rdb.reading import Decoder, Reader, counted, one_listpack, packed

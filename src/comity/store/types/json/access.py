@@ -10,11 +10,11 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from comity.formats.versions import WITH_FULL_TEXT, WITH_JSON
 from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import arity_error
 from comity.store.engines.layout import EXPIRES_MS
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_FULL_TEXT, WITH_JSON
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.types.elements import check_count, stepwise
 from comity.store.types.json import documents, paths, stored

@@ -6,7 +6,8 @@ import re
 from collections.abc import Callable
 from typing import TypeVar
 
-from comity.store.errors import CommandError
+from comity.formats.versions import WITH_ABORTING_LIMITS
+from comity.store.errors import CommandError, LimitError
 from comity.store.types.json import documents
 from comity.store.types.json.regexes import OPERATOR, REGEX_FUNCTIONS, RegexTest
 from comity.store.types.json.selectors import (
@@ -85,7 +86,8 @@ class _Parser:
 
     def nested(self, read: Callable[[], T]) -> T:
         if self.nesting == MAX_NESTING:
-            raise self.error(b"more than %d levels of nesting" % MAX_NESTING)
+            error = self.error(b"more than %d levels of nesting" % MAX_NESTING)
+            raise LimitError(error.text, WITH_ABORTING_LIMITS)
         self.nesting += 1
         result = read()
         self.nesting -= 1

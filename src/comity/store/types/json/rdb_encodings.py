@@ -11,7 +11,8 @@ import struct
 from typing import Any
 
 from comity.formats.errors import FormatError
-from comity.store.errors import CommandError
+from comity.formats.versions import WITH_ABORTING_LIMITS
+from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import DOUBLE, SIGNED, STRING, UNSIGNED
 from comity.store.rdb.writing import length
@@ -92,7 +93,7 @@ class _Decoder:
         """Count the children of an array or object that has `depth` others around it."""
         self._values += count
         if self._values > documents.MAX_VALUES:
-            raise CommandError(documents.TOO_MANY_VALUES)
+            raise LimitError(documents.TOO_MANY_VALUES, WITH_ABORTING_LIMITS)
         if depth >= documents.MAX_DEPTH:
             raise CommandError(documents.TOO_DEEP)
         if self._work:

@@ -24,7 +24,7 @@ _CHARACTERS = re.compile(
     rb'(?:[ !#-\[\]-\xff]+|\\["\\/bfnrt]|\\u(?![dD][89a-fA-F])[0-9a-fA-F]{4}'
     rb"|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}){1,1000}"
 )
-"""The bound saves memory. A possessive repeat would too, but ends at a wrong position in Python 3.11.2."""
+"""The bound saves memory."""
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 CLOSING = bytes.maketrans(b"[{", b"]}")
 _NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.formats.versions import WITH_JSON
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_JSON
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, move_events, mpop_events
 from comity.store.compat.replies import bulk_pair
+from comity.store.old_formats import WITH_COLLECTIONS
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.lists import commands as lists

@@ -9,13 +9,6 @@ from operator import eq
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import (
-    WITH_COLLECTIONS,
-    WITH_CORRECTED_REPLIES,
-    WITH_ENTRY_FORMATS,
-    WITH_LARGE_COLLECTIONS,
-    WITH_WHOLE_REQUESTS,
-)
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -36,6 +29,13 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import (
+    WITH_COLLECTIONS,
+    WITH_CORRECTED_REPLIES,
+    WITH_ENTRY_FORMATS,
+    WITH_LARGE_COLLECTIONS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (

@@ -111,4 +111,4 @@ RDB_CODECS = ELEMENTS.codecs(
 )
 SOURCE_READER = SourceReader(lambda key, replies: None if replies else _range(key, 0), _source_commands)
 PREVIEW = Preview(b"LLEN", ("element", "elements"), {"Index": "text", "Value": "data"}, _read_page)
-COPYING = Copying(_digest, has_portable_rebuild=True)
+COPYING = Copying(_digest, has_portable_rebuild=True, has_fixed_encodings=True)

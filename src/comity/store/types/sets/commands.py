@@ -8,7 +8,7 @@ from itertools import filterfalse, islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS
+from comity.formats.versions import WITH_REPORTED_EVENTS
 from comity.store.command import (
     ALL_KEYS,
     INSERT_ACCESS,
@@ -22,6 +22,7 @@ from comity.store.command import (
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.engines.layout import EXPIRES_MS
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,
@@ -152,6 +153,8 @@ def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
 def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SPOP: remove and return random members of a set."""
     if len(args) > 3:
+        if ctx.inside_effects and ctx.format >= WITH_REPORTED_EVENTS and args[2] == drafts.CHOSEN:
+            return srem(ctx, [*args[:2], *args[3:]])
         raise syntax_error()
     count = 1
     if len(args) == 3:

@@ -63,4 +63,4 @@ RDB_CODECS = ELEMENTS.codecs(
     {2: counted(lambda reader: [reader.string()]), 11: packed(decode_intset), 20: one_listpack}
 )
 PREVIEW = Preview(b"SCARD", ("member", "members"), {"Member": "data"}, _read_page)
-COPYING = Copying(_digest, repeatable=(b"SADD",), has_portable_rebuild=True)
+COPYING = Copying(_digest, repeatable=(b"SADD",), has_portable_rebuild=True, has_fixed_encodings=True)

@@ -7,17 +7,17 @@ from functools import partial, reduce
 from math import isnan, nan
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import (
+from comity.store.command import READ_ACCESS, command
+from comity.store.compat.arguments import integer, syntax_error
+from comity.store.engines.layout import VALUE
+from comity.store.errors import CommandError
+from comity.store.old_formats import (
     WITH_COLLECTIONS,
     WITH_CORRECTED_REPLIES,
     WITH_ENTRY_FORMATS,
     WITH_LARGE_COLLECTIONS,
     WITH_REDIS_8_COMMANDS,
 )
-from comity.store.command import READ_ACCESS, command
-from comity.store.compat.arguments import integer, syntax_error
-from comity.store.engines.layout import VALUE
-from comity.store.errors import CommandError
 from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import HASH_BYTES, check_bytes, parse_score
 from comity.store.types.large_sort import large_sorted

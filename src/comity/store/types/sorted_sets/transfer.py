@@ -85,4 +85,4 @@ RDB_CODECS = ELEMENTS.codecs(
 PREVIEW = Preview(
     b"ZCARD", ("member", "members"), {"Rank": "text", "Member": "data", "Score": "number"}, _read_page
 )
-COPYING = Copying(_digest, repeatable=(b"ZADD",), has_portable_rebuild=True)
+COPYING = Copying(_digest, repeatable=(b"ZADD",), has_portable_rebuild=True, has_fixed_encodings=True)

@@ -92,7 +92,7 @@ def _xadd_id_index(args: list[bytes]) -> int:
     return at
 
 
-def _with_generated_id(args: list[bytes], reply: bytes) -> Commands:
+def _with_generated_id(args: list[bytes], reply: bytes, cluster_format: int) -> Commands:
     if reply[:1] != b"$" or reply[1:2] == b"-":
         return [args]
     at = _xadd_id_index(args)

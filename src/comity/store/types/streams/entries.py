@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_REDIS_8_COMMANDS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import (
     INTEGER_MIN,
@@ -19,11 +18,13 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_REDIS_8_COMMANDS
 from comity.store.script_forms import REMOVAL
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG, removal_visits
 from comity.store.types.streams import drafts
+from comity.store.types.streams.read_options import block_option
 from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy
 from comity.store.types.streams.state import (
     LAST_ID,
@@ -476,7 +477,7 @@ COMMANDS = (
         "XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id...", -4,
         "readonly blocking movablekeys streams", xread, "stream", "5.0.0",
         "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, block_option=block_option,
     ),
 )
 # fmt: on

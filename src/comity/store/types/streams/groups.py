@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_removal
 from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
 from comity.store.types.streams.idle_claims import claim, entry_with_history, idle_ids
 from comity.store.types.streams.pel import PendingEntries, in_steps
+from comity.store.types.streams.read_options import block_option
 from comity.store.types.streams.state import (
     ENTRY_REPLY_BYTES,
     LAST_ID,
@@ -342,7 +343,7 @@ COMMANDS = (
         "STREAMS key... id...", -7, "write blocking movablekeys streams takes_work", xreadgroup, "stream",
         "5.0.0", "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
         complexity="O(M) in the entries delivered; with CLAIM, also in the pending entries",
-        min_format=WITH_COLLECTIONS, event="",
+        min_format=WITH_COLLECTIONS, event="", block_option=block_option,
     ),
 )
 # fmt: on

@@ -17,3 +17,8 @@ def option_value(args: list[bytes], option: bytes) -> bytes | None:
     """Return the argument of an option such as BLOCK, or None. If the option is repeated, the last wins."""
     positions = range(_first_option_position(args), min(streams_position(args), len(args) - 1))
     return next((args[at + 1] for at in reversed(positions) if args[at].upper() == option), None)
+
+
+def block_option(args: list[bytes]) -> bytes | None:
+    """The `Command.block_option` of both commands."""
+    return option_value(args, b"BLOCK")

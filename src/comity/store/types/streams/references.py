@@ -10,10 +10,10 @@ from itertools import groupby
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import LOOKUPS_PER_VISIT, charge_removal, check_removal
 from comity.store.types.streams.pel import STEP_IDS, PendingEntries, in_steps

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import FIRST, WITH_REDIS_8_RDB_TYPES
+from comity.formats.resp import as_mapping
+from comity.formats.versions import FIRST
+from comity.store.old_formats import WITH_REDIS_8_RDB_TYPES
 from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import LOST_PRODUCERS
 from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.reading import STREAM_REVISIONS, Reader
 from comity.store.rdb.skipping import skip_stream_groups
@@ -20,6 +23,7 @@ from comity.store.types.data_type import (
     Preview,
     RdbType,
     RdbValue,
+    Source,
     Words,
 )
 from comity.store.types.previews import pairs, shown
@@ -58,7 +62,7 @@ class _Codec(NamedTuple):
         for _ in range(node_count):
             try:
                 found = list(node_entries(nodes.string(), list(nodes.listpack())))
-            except (ValueError, RuntimeError):
+            except ValueError, RuntimeError:
                 raise FormatError("invalid stream entries") from None
             yield from ((b"XADD", key, format_id(place), *fields) for place, fields in found)
         last_id = b"%d-%d" % (counters[1], counters[2])
@@ -89,4 +93,11 @@ RDB_CODECS = {
     for number, revision in revisions.items()
 }
 PREVIEW = Preview(b"XLEN", ("entry", "entries"), {"ID": "code", "Fields": "fields"}, _read_page)
-COPYING = Copying(digest)
+
+
+def _source_loss(source: Source, key: bytes) -> str:
+    info = as_mapping(source.try_call((b"XINFO", b"STREAM", key)) or [])
+    return LOST_PRODUCERS if info.get(b"iids-tracked") else ""
+
+
+COPYING = Copying(digest, source_loss=_source_loss)

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import NO_SUCH_KEY, integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.streams.groups import no_group

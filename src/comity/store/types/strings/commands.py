@@ -6,7 +6,7 @@ from functools import partial
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.formats.versions import FIRST, WITH_REDIS_8_COMMANDS
+from comity.formats.versions import FIRST
 from comity.store.command import (
     ALL_KEYS,
     ALL_SUCCEEDED_TIP,
@@ -37,6 +37,7 @@ from comity.store.compat.replies import EMPTY, ONE, ZERO, bulk
 from comity.store.engines.layout import EXPIRES_MS, VALUE
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import COPY_COST_DIVISOR
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.strings import drafts

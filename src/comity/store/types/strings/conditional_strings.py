@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import (
     DELETE_ACCESS,
     ONE_KEY,
@@ -16,6 +15,7 @@ from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR
+from comity.store.old_formats import WITH_REDIS_8_COMMANDS
 from comity.store.state.context import CommandContext
 from comity.store.types.strings.bounded_increments import increx, increx_events
 from comity.store.types.strings.commands import compare, expiry_time

@@ -160,8 +160,8 @@ def test_queued_leaderless_requests_are_limited_in_bytes(replicas: int) -> None:
     cluster.hosts[node].check()
 
 
-def test_flushall_in_a_transaction_on_another_keyspace_spares_it() -> None:
-    cluster = cluster_with(("k", "REPLICATION", "chain"))
+def test_flushall_in_a_transaction_on_a_marked_keyspace_spares_it() -> None:
+    cluster = cluster_with(("k", "REPLICATION", "chain", "SPAREDFROM", "all"))
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
     cluster.send(1, connection, ("MULTI",), ("SET", "k:b", 1), ("FLUSHALL",), ("EXEC",))
@@ -169,7 +169,7 @@ def test_flushall_in_a_transaction_on_another_keyspace_spares_it() -> None:
     assert cluster.received(1, connection).endswith(b"*2\r\n+OK\r\n+OK\r\n")
     cluster.send(1, connection, ("MULTI",), ("SET", "b", 1), ("FLUSHALL",), ("DBSIZE",), ("EXEC",))
     cluster.run(100)
-    assert cluster.received(1, connection).endswith(b"*3\r\n+OK\r\n+OK\r\n:0\r\n")
+    assert cluster.received(1, connection).endswith(b"*3\r\n+OK\r\n+OK\r\n:2\r\n")
     assert cluster.call(1, ("MGET", "k:a", "k:b"), within_ms=500) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 

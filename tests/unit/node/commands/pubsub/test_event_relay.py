@@ -5,7 +5,6 @@ import random
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_RELAYED_EVENTS, Formats
 from comity.keyspaces import migrations
 from comity.node import NodeLimits
 from comity.node.commands.pubsub.event_source import EventSource
@@ -254,28 +253,3 @@ def test_subscriber_stays_if_its_node_learns_late_of_a_cancelled_migration(monke
     setup.await_stage("k", None)
     del reconciler.adopt_catalogue
     assert (setup.write([1]), False) == (setup.heard(), setup.is_closed)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_catching_up", [False, True])
-def test_subscriber_misses_nothing_silently_when_the_upgrade_is_finalized(is_catching_up):
-    cluster = started(5, formats=Formats(FIRST, WITH_RELAYED_EVENTS - 1))
-    cluster.run(1000)
-    cluster.formats = SUPPORTED
-    for node in list(cluster.hosts):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    cluster.run(1500)
-    setup = Listening(cluster=cluster)
-    if is_catching_up:
-        setup.node = setup.holders[-1]
-        host = cluster.hosts[setup.node]
-        host.reconciler.factory.serve_by_proxy(host.metadata_group.catalogue.keyspaces["k"])
-        setup.subscriber = Client(cluster, setup.node)
-        setup.subscriber("PSUBSCRIBE __keyevent@*")
-        assert setup.write([0]) == setup.heard()
-    assert setup.writer("COMITY.FINALIZE") == SUPPORTED.newest
-    cluster.run(100)
-    expected = setup.write([1])
-    assert (setup.heard(), setup.is_closed) == (([], True) if is_catching_up else (expected, False))

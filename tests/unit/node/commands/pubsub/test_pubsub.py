@@ -135,7 +135,7 @@ def test_cross_shard_write_notifies_without_internal_command_names() -> None:
     cluster.call(2, ("RENAME", "list", "other:list"))
     cluster.run(200)
     messages = cluster.received(1, client).split(b"__keyevent@0__:")[1:]
-    assert sorted(message.partition(b"\r\n")[0] for message in messages) == [b"del", b"restore"]
+    assert sorted(message.partition(b"\r\n")[0] for message in messages) == [b"rename_from", b"rename_to"]
 
 
 @pytest.mark.slow_after_first

@@ -10,7 +10,6 @@ from tests.support.memory_client import Client, TextClient
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_DATABASES, Formats
 from comity.node.commands.pubsub import handlers as pubsub
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.request_memory import Use
@@ -91,14 +90,14 @@ def test_confirmation_waits_for_every_peer_and_precedes_messages(cluster):
     client = TextClient(cluster, 1)
     client.send("SUBSCRIBE news", "SUBSCRIBE more")
     client.send("PING")
-    assert TextClient(cluster, 2).call("PUBLISH news m") == 1
-    assert client.replies() == []
+    (publisher := TextClient(cluster, 2)).send("PUBLISH news m")
+    assert client.replies() == publisher.replies() == []
     cluster.cut.clear()
-    other = subscriber(cluster, 1)  # Its update reveals the gap.
+    other = subscriber(cluster, 1, "SUBSCRIBE other")  # Its update reveals the gap.
     confirmations = [["subscribe", "news", 1], ["subscribe", "more", 2]]
     assert client.replies() == [*confirmations, ["pong", ""], ["message", "news", "m"]]
-    assert (numsub(cluster, 3), numsub(cluster, 3, "more")) == (2, 1)
-    assert other.replies() == []
+    assert (numsub(cluster, 3), numsub(cluster, 3, "more")) == (1, 1)
+    assert (other.replies(), publisher.replies()) == ([], [1])
 
 
 def test_subscription_takes_effect_while_an_earlier_confirmation_waits(cluster):
@@ -108,9 +107,10 @@ def test_subscription_takes_effect_while_an_earlier_confirmation_waits(cluster):
     client.send("UNSUBSCRIBE news")
     cluster.run(300)
     client.send("SUBSCRIBE result")
-    assert TextClient(cluster, 2).call("PUBLISH result m") == 1
+    (publisher := TextClient(cluster, 2)).send("PUBLISH result m")
     assert client.replies() == []
     cluster.run(201)
+    assert publisher.replies() == [1]
     assert [reply[0] for reply in client.replies()] == ["unsubscribe", "subscribe", "message"]
 
 
@@ -192,22 +192,6 @@ def test_nodes_without_subscribers_send_nothing(cluster):
     cluster.sent.clear()
     cluster.run(2100)
     assert cluster.sent == []
-
-
-def test_node_of_an_older_release_is_neither_told_nor_awaited():
-    cluster = RecordingCluster(3, formats=Formats(FIRST, WITH_DATABASES - 1))
-    cluster.elect()
-    cluster.formats = SUPPORTED
-    for node in (1, 2):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    assert cluster.hosts[1].context.format < WITH_DATABASES
-    cluster.cut.add((1, 3))
-    subscriber(cluster, 1)
-    assert numsub(cluster, 2) == 1
-    assert "node=3" not in TextClient(cluster, 1).call("CLIENT LIST")
-    assert {peer for peer, _ in cluster.sent} == {1, 2}
 
 
 def test_single_node_confirms_and_counts_at_once():

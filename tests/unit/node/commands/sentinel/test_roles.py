@@ -150,3 +150,41 @@ def test_moved_leader_becomes_the_master_once_nobody_subscribes(cluster):
     assert client.call("SENTINEL get-master-addr-by-name default") == ["host", str(7000 + old)]
     listener.close()
     assert client.call("SENTINEL get-master-addr-by-name default") == ["host", str(7000 + new)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("subscribed", [False, True])
+def test_node_without_a_replica_agrees_at_its_first_question_after_a_move(cluster, subscribed):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k", "REPLICAS", 2), within_ms=3000) == b"+OK\r\n"
+    cluster.run(500)
+    old, new = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].view.nodes
+    if subscribed:
+        TextClient(cluster, new).call("SUBSCRIBE +switch-master")
+    question = "SENTINEL get-master-addr-by-name k"
+    assert TextClient(cluster, new).call(question) == ["host", str(7000 + old)]
+    cluster.hosts[old].administer("k", TransferLeadership(new), lambda _: None)
+    cluster.run(1000)
+    for node in cluster.hosts:
+        assert TextClient(cluster, node).call(question) == ["host", str(7000 + (old if subscribed else new))]
+
+
+@pytest.mark.slow
+def test_master_stays_after_a_move_while_a_client_polls_as_redisson_does(cluster):
+    old = cluster.elect()
+    new = old % 3 + 1
+    poller = TextClient(cluster, new)
+    question = "SENTINEL get-master-addr-by-name mymaster"
+
+    def named():
+        return {int(TextClient(cluster, node).call(question)[1]) - 7000 for node in cluster.hosts}
+
+    for _ in range(2):
+        poller.call(question)
+        poller.call("SENTINEL SENTINELS mymaster")
+        cluster.run(1000)
+    cluster.hosts[old].administer("default", TransferLeadership(new), lambda _: None)
+    cluster.run(3000)
+    assert (cluster.elect(), named()) == (new, {old})
+    poller.close()
+    cluster.run(3000)
+    assert named() == {new}

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 
-from comity.formats.versions import SUPPORTED, Formats
+from comity.formats.versions import SUPPORTED
+from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 pytestmark = pytest.mark.slow
@@ -97,7 +100,7 @@ def test_retry_of_an_evicted_client_is_indeterminate(steps: list[str]) -> None:
 
 
 def test_records_of_a_keyspace_that_moved_before_finalize_count_afterwards() -> None:
-    client = Client(cluster := started(formats=Formats(SUPPORTED.oldest, 11)))
+    client = Client(cluster := started(formats=PREVIOUS_FORMATS))
     cluster.migrate(f"CREATE far {RAFT}")
     client.write()
     cluster.migrate(f"ALTER far {ENGINE}")
@@ -120,10 +123,9 @@ def test_database_in_a_backend_has_the_records_of_database_0_only_after_a_swap(i
 
 @pytest.mark.parametrize("written_in", [7, SUPPORTED.newest])
 def test_client_of_database_0_has_its_own_records_in_a_backend(written_in: int) -> None:
-    client = Client(cluster := started(formats=Formats(SUPPORTED.oldest, written_in)), database=3)
-    assert cluster.ask("CLIENT ONCE c0 1 INCRBY far:0 50") == b":50\r\n"
-    if written_in < SUPPORTED.newest:
-        cluster.finalize()
+    client = Client(cluster := started(), database=3)
+    with mock.patch.object(cluster.hosts[1].context, "format", written_in):
+        assert cluster.ask("CLIENT ONCE c0 1 INCRBY far:0 50") == b":50\r\n"
     cluster.migrate(f"CREATE :db3 {ENGINE}")
     client.write()
     assert client.retry() == client.replies

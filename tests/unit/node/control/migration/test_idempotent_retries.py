@@ -1,9 +1,9 @@
 """CLIENT ONCE executes every new request, and no retry, while keyspaces are created, altered and dropped."""
 
+from unittest import mock
+
 import pytest
 from tests.support.memory_client import started
-
-from comity.formats.versions import SUPPORTED, Formats
 
 OK, QUEUED = b"+OK\r\n", b"+QUEUED\r\n"
 END = b"$3\r\nend\r\n"
@@ -98,21 +98,12 @@ def test_script_is_rejected_and_not_run():
     assert call(cluster, ("EXISTS", "n")) == b":0\r\n"
 
 
-def test_records_from_before_the_upgrade_answer_retries_but_no_request_to_a_new_keyspace():
-    cluster = started(1, formats=Formats(SUPPORTED.oldest, 7))
+def test_records_of_format_7_answer_retries_but_no_request_to_a_new_keyspace():
+    cluster = started(1)
     retry = ("CLIENT", "ONCE", "app", 1, "INCR", "n")
-    assert call(cluster, retry) == b":1\r\n"
-    assert transaction(cluster, 1, ("INCR", "n")) == b"*1\r\n:2\r\n"
+    with mock.patch.object(cluster.hosts[1].context, "format", 7):
+        assert call(cluster, retry) == b":1\r\n"
     assert all(row.receipts is None for row in cluster.hosts[1].default.machine.context.clients.rows.values())
-    cluster.formats = SUPPORTED
-    cluster.kill(1)
-    cluster.start(1)
-    cluster.elect()
-    cluster.run(200)
-    assert call(cluster, ("COMITY.FINALIZE",)) == b":%d\r\n" % SUPPORTED.newest
-    assert cluster.hosts[1].context.format == SUPPORTED.newest
     change(cluster, "CREATE k")
     assert call(cluster, retry) == b":1\r\n"
-    assert transaction(cluster, 1, ("INCR", "n")) == b"*1\r\n:2\r\n"
     assert call(cluster, ("CLIENT", "ONCE", "app", 1, "INCR", "k:n")).startswith(b"-INDETERMINATE")
-    assert transaction(cluster, 1, ("INCR", "k:n")).startswith(b"-INDETERMINATE")

@@ -10,11 +10,9 @@ import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 from tests.support.replies import parse_reply
 
-from comity.formats.versions import FIRST, WITH_ENGINES, Formats
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.local import LocalReplica
 from comity.store.command_table import TABLE
-from comity.store.commands.excerpts import FETCH
 from comity.store.commands.patches import PATCH
 from comity.store.values.rows import Rows, RowsView
 
@@ -233,12 +231,3 @@ def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, node
     assert cluster.ask("XPENDING", "q:X", "g")[0] == size - steps
     migrate(cluster, "SHARDS", 1, writes=lambda step: None)
     assert busy_bytes < 1.1 * cluster.log_bytes + 2000 * steps
-
-
-def test_cluster_before_format_8_sends_neither_patches_nor_excerpts(monkeypatch):
-    monkeypatch.setattr("comity.store.commands.excerpts.encode_fetch", lambda *_: pytest.fail(FETCH.decode()))
-    cluster = cluster_with_keyspace(formats=Formats(FIRST, WITH_ENGINES))
-    cluster.fill("q:{a}L", 2000)
-    migrate(cluster, "SHARDS", 2, writes=lambda step: None)
-    assert cluster.ask("LMOVE", "q:{a}L", "q:{b}l", "LEFT", "RIGHT") == b"1"
-    assert (cluster.ask("LLEN", "q:{a}L"), cluster.patches) == (1999, 0)

@@ -9,7 +9,6 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 
-from comity.formats.versions import Formats
 from comity.keyspaces import destructive_events
 from comity.keyspaces.catalogue import EMPTY, DestructiveEvent
 from comity.keyspaces.destructive_events import MAX_EVENTS, affected_text
@@ -51,9 +50,11 @@ DONE = [
     ([script("redis.call('flushall')")], "FLUSHALL", ALL),
     ([script("redis.call('select', 1) redis.call('flushdb')")], "FLUSHDB", "database 1"),
     ([script("redis.call('flushdb') error('late')")], "FLUSHDB", "database 0"),
-    ([script("redis.call('flushdb')", "x:1")], "FLUSHDB", "keyspace x"),
     (["MULTI", "FLUSHDB", script("redis.call('flushall')"), "EXEC"], "FLUSHALL", ALL),
     (["SWAPDB 1 2"], "SWAPDB", "database 1, database 2"),
+    (["CONFIG SET x:comity-spared-from flushdb", "FLUSHALL"], "FLUSHALL", f"{ALL}, keyspace x"),
+    (["CONFIG SET x:comity-spared-from none", "FLUSHDB"], "FLUSHDB", "database 0, keyspace x"),
+    ([script("redis.call('flushdb')", "x:1")], "FLUSHDB", "database 0, keyspace x"),
     (["KEYSPACE DROP x DELETE"], "KEYSPACE DROP DELETE", "keyspace x"),
 ]
 
@@ -62,6 +63,7 @@ DONE = [
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_each_destructive_command_leaves_one_event_and_one_log_line(nodes):
     cluster, client = filled(nodes)
+    assert client("CONFIG SET x:comity-spared-from all") == OK
     for count, (commands, name, affected) in enumerate(DONE, 1):
         replies = client.pipeline(*commands)
         replies += [each for reply in replies if isinstance(reply, list) for each in reply]
@@ -191,13 +193,6 @@ def test_script_whose_final_run_does_not_flush_leaves_no_event():
     assert summary(cluster) == []
 
 
-def test_flush_before_the_upgrade_is_only_logged():
-    cluster = started(1, RecordingCluster, formats=Formats(1, 9))
-    assert Client(cluster)("FLUSHALL") == OK
-    assert cluster.events() == ()
-    assert any(event == "destructive command" for _, event, _ in cluster.notes)
-
-
 def test_routine_flushes_do_not_displace_a_rare_event():
     catalogue = EMPTY
     for number in range(3 * MAX_EVENTS):
@@ -215,7 +210,11 @@ def test_routine_flushes_do_not_displace_a_rare_event():
 def test_flush_deletes_the_keys_of_a_keyspace_that_was_dropped_with_keep(flush):
     cluster = started(1, RecordingCluster)
     client = Client(cluster)
-    for each in ("KEYSPACE CREATE x", "KEYSPACE CREATE y", "MSET x:1 v y:1 v k v", "KEYSPACE DROP x KEEP"):
+    for each in (
+        *[f"KEYSPACE CREATE {name} SPAREDFROM all" for name in "xy"],
+        "MSET x:1 v y:1 v k v",
+        "KEYSPACE DROP x KEEP",
+    ):
         assert client(each) == OK
     assert client.pipeline(flush, "KEYS *")[1] == [b"y:1"]
     assert affected_text(cluster.events()[-1]) == "database 0"

@@ -1,4 +1,4 @@
-"""A flush empties each group once, however long its other groups take."""
+"""A flush that cannot be a transaction empties each group once, however long its other groups take."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ class StalledFlush:
     """A flush that has emptied the first of two shards of database 1, while the second shard's part waits."""
 
     def __init__(self, monkeypatch, command, *setup):
-        self.cluster = started(1)
+        self.cluster = started()
         self.host = self.cluster.hosts[1]
         self.flusher, self.other = Client(self.cluster, 1, 1), Client(self.cluster, 1, 1)
-        for each in ("KEYSPACE CREATE :db1 SHARDS 2", *setup, "MSET " + " old ".join(KEYS) + " old"):
+        for each in (
+            "KEYSPACE CREATE :db1 SHARDS 2 REPLICATION primary-backup OPTION mode async",
+            *setup,
+            *[f"SET {key} old" for key in KEYS],
+        ):
             assert self.other(each) == OK
         self.cluster.run(100)
         table = self.host.router.tables[1]
@@ -76,10 +80,3 @@ def test_retried_flush_empties_the_groups_to_which_its_keys_have_migrated(monkey
     assert flush.other("KEYSPACE ALTER :db1 SHARDS 3") == OK
     assert flush.reject() == OK
     assert set(flush.other("KEYS *")) <= {flush.key.encode()}
-
-
-def test_flushdb_that_a_swap_interrupts_spares_the_other_database(monkeypatch):
-    flush = StalledFlush(monkeypatch, "FLUSHDB")
-    assert Client(flush.cluster, 1, 2).pipeline("SET spared v", "SWAPDB 1 2") == [OK, OK]
-    assert flush.reject().startswith("INDETERMINATE")
-    assert flush.other("KEYS *") == [b"spared"]

@@ -305,7 +305,7 @@ def test_blank_host_gets_the_program_for_a_bucket_before_the_restore_asks(world,
         return world.call(host, result, function, *arguments, **secrets)
 
     monkeypatch.setattr(agent, "call", call)
-    monkeypatch.setattr(programs.Release, "at", lambda _: SimpleNamespace(program="comity"))
+    monkeypatch.setattr(programs.Release, "at", lambda _: SimpleNamespace(program="comity", version="0.9.0"))
     monkeypatch.setattr(programs, "survey", lambda *_: programs.Programs())
     monkeypatch.setattr(programs, "check", lambda *_: None)
     monkeypatch.setattr(programs, "put", lambda host, *_: installed.append(host))

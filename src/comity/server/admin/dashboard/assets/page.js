@@ -120,7 +120,7 @@ export function formatDuration(seconds) {
 export const shardName = (text) => `${text}`.replace(/^((?:keyspace )?:?[^\s:]+):(\d+)(?=:|$)/, "$1 (shard $2)");
 
 /** Every `COMITY.` command but these is internal, or is one that `own_traffic.py` attributes to a tool or a handshake. */
-const APPLICATION_COMMAND = /^comity\.(at|changes|charter|consistency|digest|finalize|lastid|quorum|range|resetclock|scope|scrub|session|siblings|signed|token|trace|writes)\b/i;
+const APPLICATION_COMMAND = /^comity\.(at|changes|charter|clusterid|consistency|digest|finalize|identify|lastid|lease|quorum|range|resetclock|scope|scrub|session|siblings|signed|token|trace|writes)\b/i;
 
 /** Returns the command's name, or "(internal)" if only comity itself sends it. */
 export const commandName = (name) => (/^comity\./i.test(name) && !APPLICATION_COMMAND.test(name) ? "(internal)" : name);

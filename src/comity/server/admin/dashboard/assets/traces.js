@@ -7,7 +7,7 @@ const MAX_RECENT_TRACES = 60;
 const WAL_WRITE = "WAL write";
 const filters = new Filters("Filter by command, error or client", { failed: "Errors only" });
 
-/** Returns a request's command with its subcommand. Nodes of earlier releases report only the name and the error code. */
+/** Returns a request's command with its subcommand. */
 const commandOf = ({ name, fields }) => commandName(fields.command ?? name);
 const errorOf = ({ failed, fields }) => fields.error ?? failed;
 

@@ -1,0 +1,59 @@
+"""`comity etcd`: serve etcd's v3 API from a cluster."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Annotated
+
+import typer
+
+from comity.cli.errors import fail
+from comity.cli.options import Url
+from comity.etcd.options import DEFAULT_KEYSPACE, DEFAULT_LISTEN, FrontOptions
+from comity.server.errors import EXIT_USAGE, StartError
+
+
+def etcd(
+    url: Url = "",
+    listen: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Address for etcd's clients, over gRPC and JSON.")
+    ] = DEFAULT_LISTEN,
+    advertise: Annotated[
+        str, typer.Option(metavar="URL", help="URL in the member list.", show_default="from --listen")
+    ] = "",
+    name: Annotated[str, typer.Option(help="Name in the member list.", show_default="HOST:PORT")] = "",
+    keyspace: Annotated[
+        str, typer.Option(help="Keyspace for the data. It is created if missing.")
+    ] = DEFAULT_KEYSPACE,
+    secrets: Annotated[
+        str, typer.Option(metavar="DIR", help="A node's directory from `comity init`. Enables TLS.")
+    ] = "",
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Allow non-loopback addresses without TLS and a login.")
+    ] = False,
+    stop_with_parent: Annotated[
+        int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
+    ] = 0,
+) -> None:
+    """Serve etcd's v3 API, so that its clients can use the cluster.
+
+    The front stores nothing, so run several. It waits while the cluster is down or a standby. Clients log in
+    as the cluster's users, and never get the rights of the login in --url.
+
+    \b
+    Example:
+        comity etcd --url redis://127.0.0.1:7001 --listen 127.0.0.1:2379
+    """
+    try:
+        options = FrontOptions(url, listen, advertise, name, keyspace, secrets, insecure)
+        if find_spec("aetcd") is None:
+            fail(
+                "etcd",
+                "this needs the extra `etcd`; install it with `pip install 'comity[etcd]'`",
+                EXIT_USAGE,
+            )
+        from comity.etcd.process import run_front
+
+        run_front(options, stop_with_parent, lambda address: typer.echo(f"ready etcd={address}"))
+    except StartError as error:
+        fail("etcd", str(error), error.code)

@@ -1,8 +1,0 @@
-"""The entry point of earlier releases: `python -m comity.console.main`."""
-
-from comity.cli.main import main
-
-__all__ = ["main"]
-
-if __name__ == "__main__":
-    main()

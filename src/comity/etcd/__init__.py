@@ -1,0 +1,13 @@
+"""The front: a stateless server of etcd's v3 API, which keeps its data in a revisioned map.
+
+- `options.py`, `process.py`, `front.py`: the options of `comity etcd`, its process, and the assembly.
+- `wire/`: gRPC and JSON on one port.
+- `kv.py`, `ranges.py`, `leases.py`, `members.py`: the services. `errors.py` has their errors.
+- `watch/`: the Watch service.
+- `health.py`, `metrics.py`: the pages for probes and for Prometheus.
+- `access.py`: logins and permissions.
+- `link.py`, `lanes.py`, `connections.py`: commands to the cluster, their batches and their connections.
+- `place.py`: the map's keyspace.
+- `importing.py`, `import_source.py`: `comity import` from an etcd.
+- `ticks.py`: the map's lease clock and its sweeps.
+"""

@@ -1,0 +1,27 @@
+import asyncio
+import random
+
+import pytest
+
+
+@pytest.fixture
+def scenario(monkeypatch):
+    """Run `steps(store, watches)` on a new map, without any timer that could decide the order of events."""
+    from tests.unit.etcd.watch.fakes import Map
+
+    from comity.etcd.watch import reader, service, session
+
+    monkeypatch.setattr(reader, "RETRY_S", 0)
+    monkeypatch.setattr(session, "RETRY_S", 0)
+    monkeypatch.setattr(session, "POLL_S", 0)
+    monkeypatch.setattr(reader, "PATIENCE_S", 0)
+    monkeypatch.setattr(service, "TICK_S", 10**6)
+
+    async def main(steps, store):
+        watches = service.Watches(store, store)
+        running = asyncio.create_task(watches.run())
+        result = await steps(store, watches)
+        assert not running.done(), running.exception()
+        return result
+
+    return lambda steps, seed=0, **options: asyncio.run(main(steps, Map(random.Random(seed), **options)))
