@@ -561,7 +561,7 @@ ERROR_TEXTS = (
     "INDETERMINATE this sequence is older than the answers kept for this client: whether the request was carried out before cannot be told; nothing was done now",
     "INDETERMINATE … has not taken effect yet, but still may",
     "INDETERMINATE … is stored, but is not in effect on every node yet",
-    "INDETERMINATE … is stored, but not confirmed by …, where it may not be in effect yet; it completes by itself once every member is reachable (see `comity status`)",
+    "INDETERMINATE … is stored, but not confirmed by …, where it may not be in effect yet; it completes by itself once every member is up and has caught up (see `comity status`)",
     "INVALIDOBJ Corrupted HLL object detected",
     "LOADING comity is starting: its write-ahead log is not open yet",
     "LOADING comity is starting: …",

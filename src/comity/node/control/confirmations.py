@@ -1,10 +1,12 @@
 """Finds the members that hold up a catalogue change, for the error that its caller gets at the deadline.
 
-Nodes confirm a catalogue only to the metadata leader. Any other node names the members that it cannot reach.
+Nodes confirm a catalogue only to the metadata leader. Any other node names the members that it cannot reach,
+or whose replica of the metadata group cannot serve.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.node.control.controller import Controller
@@ -16,7 +18,7 @@ from comity.replica import NEVER
 from comity.units import SECOND_NS
 
 PROBE_NS = SECOND_NS
-"""How long before a change's deadline a silent peer is asked for a sign of life."""
+"""How often peers are asked for their status, from `MAX_SILENCE_NS` before a change's deadline."""
 MAX_SILENCE_NS = 2 * SECOND_NS
 """A peer counts as unreachable after this long without a message, in spite of a probe."""
 
@@ -29,16 +31,18 @@ class Confirmations:
     metadata: MetadataGroup
     peers: Peers
     controller: Controller
+    status_since: Callable[[int, int], messages.NodeSample | None]
+    """Returns a peer's latest status, unless it arrived before the given time."""
     _probed_ns: int = -NEVER
 
     def probe_peers(self) -> None:
-        """Shortly before a change of users times out, request the status of the connected peers. In a cluster
+        """Shortly before a change times out, request the status of the connected peers. In a cluster
         without keyspaces, followers send each other no heartbeats, so a hung one looks like a healthy one.
         """
         now_ns, metadata = self.context.now_ns, self.metadata
-        if metadata.is_leader or not metadata.catalogue.users_changed or now_ns < self._probed_ns + PROBE_NS:
+        if metadata.is_leader or now_ns < self._probed_ns + PROBE_NS:
             return
-        if any(now_ns >= change.deadline_ns - PROBE_NS for change in metadata.pending_changes):
+        if any(now_ns >= change.deadline_ns - MAX_SILENCE_NS for change in metadata.pending_changes):
             self._probed_ns = now_ns
             request = messages.encode(messages.StatusRequest())
             for peer in sorted(self.peers.up):
@@ -58,5 +62,10 @@ class Confirmations:
                 node not in peers.up
                 or node in peers.silent
                 or (was_probed and peers.last_contact_ns.get(node, -NEVER) < since_ns)
+                or self._is_behind(node, since_ns)
             )
         ]
+
+    def _is_behind(self, peer: int, since_ns: int) -> bool:
+        status = self.status_since(peer, since_ns)
+        return status is not None and any(group.trouble for group in status.groups if group.number == 0)

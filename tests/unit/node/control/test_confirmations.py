@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
+from tests.support.bad_nodes import BALLAST, SLOW_TRANSFERS
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
@@ -40,6 +43,28 @@ def test_keyspace_change_through_a_follower_names_the_hung_node() -> None:
     del cluster.hosts[absent]
     reply = cluster.call(follower, ("KEYSPACE", "ALTER", "carts", "CONSISTENCY", "eventual"), within_ms=3000)
     assert b"is stored, but not confirmed by node %d, where" % absent in reply
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [SET_USER, ("PING",)], ids=["with users", "without users"])
+def test_keyspace_change_names_the_node_that_answers_but_is_far_behind(first) -> None:
+    cluster = settled_cluster(Cluster(bounds=NodeLimits(**SLOW_TRANSFERS)))
+    leader = cluster.elect()
+    follower, behind = sorted(cluster.hosts.keys() - {leader})
+    assert cluster.call(leader, ("KEYSPACE", "CREATE", "carts"), within_ms=3000) == b"+OK\r\n"
+    assert cluster.call(leader, first, within_ms=3000).startswith(b"+")
+    cluster.run(3000)
+    cluster.kill(behind)
+    rng = random.Random(1)
+    for _ in range(3):
+        for key, size in BALLAST.items():
+            assert cluster.call(leader, ("SET", key, rng.randbytes(size)), within_ms=3000) == b"+OK\r\n"
+        cluster.run(2000)
+    cluster.start(behind)
+    cluster.run(3000)
+    for node, level in (follower, "eventual"), (leader, "linearizable"):
+        reply = cluster.call(node, ("KEYSPACE", "ALTER", "carts", "CONSISTENCY", level), within_ms=6000)
+        assert b"is stored, but not confirmed by node %d, where" % behind in reply
 
 
 def test_change_that_was_not_committed_is_not_reported_as_stored() -> None:
