@@ -13,8 +13,10 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from comity.node import Host, HostConfig, WriteAheadLog
 from comity.node.dispatch.local import NodeCommand
+from comity.node.host import Host
+from comity.node.runtime.config import HostConfig
+from comity.node.storage.wal import WriteAheadLog
 from comity.protocols import load
 from comity.replica import Member
 from comity.store.commands import node_commands

@@ -17,8 +17,9 @@ from unittest import mock
 from benchmarks.cost import virtual
 from benchmarks.cost.counter import count_bytecodes
 from benchmarks.cost.workloads import VALUE, Client, settings_of
-from comity.node import Host, Turn
 from comity.node.control.reconciler import STABLE_PEER_NS
+from comity.node.host import Host
+from comity.node.runtime.turn import Turn
 from comity.ops.settled import unsettled_reasons
 from comity.server.node import Node
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from benchmarks.cliffs.connection import Command, flat
 from benchmarks.cliffs.servers import Server
 from benchmarks.stalls.rows import Action, DataSet, Size, copy, load, member, read, write
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.store.limits import MAX_ELEMENTS
 
 ARGUMENTS = NodeLimits().request_arguments - 10

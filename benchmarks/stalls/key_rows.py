@@ -6,7 +6,7 @@ from benchmarks.cliffs.connection import Command, flat
 from benchmarks.cliffs.servers import Server
 from benchmarks.stalls.collection_rows import ARGUMENTS, members
 from benchmarks.stalls.rows import DataSet, Size, load, member, read, write
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 TRANSACTION_COMMANDS = 250_000
 WATCHED_KEYS = NodeLimits().watched_keys

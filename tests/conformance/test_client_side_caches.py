@@ -29,7 +29,7 @@ from tests.support.tracking_caches import (
 )
 from tests.support.waiting import until
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.protocols.engine.contract import EngineError, place_of
 from comity.simulator.runtime.external_backend import SimulatedEngine
 from comity.units import MILLISECOND_NS, SECOND_NS

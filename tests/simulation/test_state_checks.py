@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from tests.support.memory_client import Client, started
 from tests.support.settling import run_until_settled
 
-from comity.node import NodeLimits
 from comity.node.control.migration.log_source import LogSource
+from comity.node.runtime.config import NodeLimits
 from comity.simulator.errors import ViolationFound
 from comity.simulator.generate import run_case
 from comity.simulator.state_checks import replicas

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import ReplyParser
 
-from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.node.runtime.config import HostConfig, NodeLimits
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, Replica, write_charters
 from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.signatures import public_key_of

@@ -8,8 +8,7 @@ from typing import Any
 
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
-from comity.node import Turn
-from comity.node.runtime.turn import Envelope
+from comity.node.runtime.turn import Envelope, Turn
 
 STEP_MS = 10
 

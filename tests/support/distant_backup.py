@@ -14,8 +14,8 @@ from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
 from comity.backup.service import RETRY_S
-from comity.node import Turn
 from comity.node.runtime.messages.backup import Request, encode
+from comity.node.runtime.turn import Turn
 
 
 class SpreadCluster(Cluster):

@@ -6,7 +6,7 @@ from functools import partial
 import msgspec
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, step_on_input, step_on_timer
 
-from comity.node import KeyspaceConfig, NodeLimits
+from comity.node.runtime.config import KeyspaceConfig, NodeLimits
 from comity.node.runtime.messages.core import KIND_CORE, KIND_FORWARD
 
 

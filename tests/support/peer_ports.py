@@ -13,7 +13,9 @@ import uvloop
 
 from comity.formats.frames import Message
 from comity.formats.versions import SUPPORTED, Formats
-from comity.node import Host, NodeLimits, Turn
+from comity.node.host import Host
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.turn import Turn
 from comity.replica import NEVER
 from comity.server.host_loop import HostLoop
 from comity.server.peers.cluster_key import ClusterKeyFile

@@ -7,7 +7,7 @@ import msgspec
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 OK = b"+OK\r\n"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
-from comity.node import DriverHooks
+from comity.node.assemble import DriverHooks
 from comity.node.runtime.messages.scrub import ScrubStatus
 from comity.node.scrub.files import StoredFiles
 from comity.store.engines import layout

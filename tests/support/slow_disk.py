@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
-from comity.node import Turn
-from comity.node.runtime.turn import LongTask, ReadTask
+from comity.node.runtime.turn import LongTask, ReadTask, Turn
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits

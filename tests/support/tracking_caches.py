@@ -15,7 +15,7 @@ from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.shared_processes import SharedProcesses
 
 from comity.formats.versions import SUPPORTED
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.simulator.runtime.external_backend import URL, SimulatedEngine
 from comity.units import SECOND_NS
 

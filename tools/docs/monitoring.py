@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from comity.etcd.metrics import Readings
-from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
+from comity.node.assemble import DriverHooks
+from comity.node.host import Host
 from comity.node.runtime.alert_rules import RULES
+from comity.node.runtime.config import HostConfig
 from comity.node.status.alert_manager import NO_LEADER_ALERT
 from comity.node.status.cluster import Resources
+from comity.node.storage.wal import WriteAheadLog
 from comity.observe.metrics import describe_families, describe_metrics
 from comity.protocols import load
 from comity.replica import Member

@@ -18,9 +18,10 @@ from comity.backup.errors import BackupError
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, flush
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.keyspaces.migrations import FROZEN
-from comity.node import DriverHooks, Host
+from comity.node.assemble import DriverHooks
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
+from comity.node.host import Host
 from comity.replica import Committed
 from comity.replica.logged.log import Log
 from comity.server.config import ServerConfig

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from comity.formats.keyspace_names import keyspace_of_group
-from comity.node import Envelope
 from comity.node.groups.local import Replica
 from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.messages.core import KIND_CORE
+from comity.node.runtime.turn import Envelope
 from comity.protocols.byzantine import ByzantineCore
 from comity.replica import Codec
 from comity.replica.effects import EntryKind

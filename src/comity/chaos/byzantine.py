@@ -8,7 +8,8 @@ from functools import cache
 
 from comity.chaos.cluster import ENTRY_POINT, Cluster
 from comity.client.verifier import Verifier, load_quorum
-from comity.node import Host, Turn
+from comity.node.host import Host
+from comity.node.runtime.turn import Turn
 from comity.ops.charter import create_charter, double_votes, replica_statuses
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import PROTOCOL_ATTACKS, ProtocolAttacker

@@ -13,7 +13,7 @@ import typer
 
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
 from comity.ops.doctor import cluster, layout, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding

@@ -15,7 +15,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import Catalogue
 from comity.measure.clients import OK, READ, SILENT, WRITE, Key, Probes, Sample
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
 from comity.replica.guarantees import Guarantees

@@ -19,8 +19,8 @@ from comity.keyspaces import catalogue
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import Description
 from comity.keyspaces.backends.shared import BelowFloor, catalogue_of, open_spaces
-from comity.node import HostConfig
 from comity.node.groups.processes.exchange import Exchange
+from comity.node.runtime.config import HostConfig
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.protocols.engine.contract import (
     VALUES,

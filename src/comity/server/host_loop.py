@@ -18,7 +18,8 @@ from collections.abc import Callable, Coroutine
 from time import time_ns
 from typing import TypeVar, TypeVarTuple
 
-from comity.node import Host, Turn
+from comity.node.host import Host
+from comity.node.runtime.turn import Turn
 from comity.replica import NEVER
 from comity.server.threads import Worker
 from comity.system.elapsed import elapsed_ns

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntFlag
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.store.cache_pool import UNLIMITED_BYTES
 from comity.store.limits import StoreLimits
 from comity.system.limits import MIN_CACHE_BYTES, usable_memory_bytes

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
-from comity.node import Host
 from comity.node.groups.log.byzantine import ByzantineReplica
+from comity.node.host import Host
 from comity.protocols.byzantine.messages import AMENDMENT
 from comity.replica import RemoveMember, SeededRng, TransferLeadership, View
 from comity.simulator.byzantine.charters import signing_key_of

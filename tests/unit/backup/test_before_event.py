@@ -17,8 +17,8 @@ from comity.backup.before_event import replay_before
 from comity.backup.errors import BackupError
 from comity.backup.format import PARTIAL
 from comity.keyspaces import database_swaps
-from comity.node import Host
 from comity.node.dispatch.flushes.destructive import _Recording
+from comity.node.host import Host
 from comity.node.runtime.messages.backup import Changed, ResumeWrites
 from comity.store.engines.memory import MemoryEngine
 

@@ -16,8 +16,8 @@ from tests.support.replies import parse_replies
 
 from comity.backup.format import WHOLE, Chunk
 from comity.backup.replay import read_restore_point
-from comity.node import NodeLimits
 from comity.node.groups.backup_barrier import WriteBarrier
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.backup import MAX_HOLD_MS, BarrierPlan, ContinueSnapshot, JoinBarrier
 from comity.ops.export.node_process import RelayedNodes
 from comity.ops.export.snapshot import take_snapshot

@@ -11,9 +11,9 @@ from tests.support.settling import run_until_settled
 
 from comity.backup import capture, keyed_copy, log_copy, transfer
 from comity.backup.node_client import NO_REPLY
-from comity.node import NodeLimits
 from comity.node.commands.backup import fetch as backup_fetch
 from comity.node.commands.backup import session as backup_session
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.backup import Changed, ContinueSnapshot, Read, ReadSnapshot, ScanKeys
 from comity.replica import TransferLeadership
 from comity.store.leaderless import keyed_store

@@ -4,8 +4,8 @@ import pytest
 from tests.support.backup_setup import start_backup
 
 from comity.backup.log_copy import barrier_position
-from comity.node import NodeLimits
 from comity.node.commands.backup import handlers as commands
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages import backup as messages
 from comity.node.runtime.messages.backup import Fetch, Fetched, Greeting, Group, LogPosition, PointStored
 from comity.node.storage.wal import WriteAheadLog

@@ -24,7 +24,7 @@ from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
 from comity.backup.replay import read_restore_point
 from comity.formats.versions import FLOOR
-from comity.node import NodeLimits, Turn
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.backup import (
     Fetch,
     Greeting,
@@ -34,6 +34,7 @@ from comity.node.runtime.messages.backup import (
     ResumeWrites,
     encode,
 )
+from comity.node.runtime.turn import Turn
 from comity.replica import TransferLeadership
 
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")

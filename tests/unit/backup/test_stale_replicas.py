@@ -8,7 +8,7 @@ from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_setup import start_backup
 from tests.support.byzantine_cluster import ByzantineCluster
 
-from comity.node import HostConfig, NodeLimits
+from comity.node.runtime.config import HostConfig, NodeLimits
 
 
 def cut_off(backup: BackupHarness, node: int) -> None:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from tests.support import memory_cluster
 
-from comity.node import DriverHooks
+from comity.node.assemble import DriverHooks
 from comity.node.runtime.messages.backup import EXPORT_RUN, GetCatalogue, Progress, encode
 from comity.node.runtime.messages.export import Captured, Continue, Outcome, Output, Request, Size
 from comity.observe.log import level_of

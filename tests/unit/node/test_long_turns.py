@@ -4,7 +4,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages import core as messages
 from comity.store.values import rows
 from comity.units import MILLISECOND_NS

@@ -10,8 +10,8 @@ from tests.support.alone import alone
 from tests.support.memory_client import OK, Client, started
 from tests.support.state_machines import Log, Replica, words
 
-from comity.node import NodeLimits
 from comity.node.groups.memory_shares import divide
+from comity.node.runtime.config import NodeLimits
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES
 from comity.replica.logged.log import Log as ReplicatedLog
 from comity.store.limits import StoreLimits

@@ -15,7 +15,7 @@ from tests.support.backend_cluster import ENGINE
 from tests.support.queue_cluster import Queues
 from tests.support.replies import ReplyParser
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.units import MILLISECOND_NS
 
 pytestmark = pytest.mark.slow

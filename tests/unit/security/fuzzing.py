@@ -19,8 +19,8 @@ from comity.formats.handshake import (
     encode_hello,
     encode_proof,
 )
-from comity.node import Envelope, NodeLimits
-from comity.node.runtime.turn import Turn
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.turn import Envelope, Turn
 from comity.server.admin.http import Exchange, Request, Response, text_response
 
 BOUNDS = NodeLimits(request_bytes=1 << 16, waiting_bytes=1 << 20, connection_output_bytes=1 << 16)

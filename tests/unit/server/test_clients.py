@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from comity.node import HostConfig, NodeLimits
 from comity.node.clients.output_room import OutputRoom
 from comity.node.clients.waits import Waits
+from comity.node.runtime.config import HostConfig, NodeLimits
 from comity.node.runtime.context import NodeContext
 from comity.server import clients
 from comity.server.clients import Client, ClientPort

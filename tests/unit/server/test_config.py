@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.node import Host, WriteAheadLog
+from comity.node.host import Host
+from comity.node.storage.wal import WriteAheadLog
 from comity.protocols import load as load_protocols
 from comity.server.config import load
 from comity.server.errors import SettingsError

@@ -12,11 +12,13 @@ import pytest
 from tests.support.waiting import async_until
 
 from comity.formats.versions import SUPPORTED
-from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.fast_path import StepOutput
+from comity.node.host import Host
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.metrics import Metrics
 from comity.node.runtime.request_memory import RequestMemory
+from comity.node.runtime.turn import Job, Turn, WalWrite
 from comity.server import driver as driver_module
 from comity.server.clients import Client
 from comity.server.disk.sync_policy import INLINE_SYNC_NS

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from tools.docs.mode_options import as_typed
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.dynamic_config import IGNORED_SETTINGS, SETTINGS
 from comity.protocols.raft import RaftOptions
 from comity.server.config import ALIASES, ServerConfig

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from comity.formats.errors import CorruptLog
-from comity.node import WriteAheadLog
+from comity.node.storage.wal import WriteAheadLog
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
 from comity.ops.local.preflight import bind_error
 from comity.server.disk.datadir import durable_sequence_in, identity_of, lock_holder

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from comity import __version__
-from comity.node import WriteAheadLog
+from comity.node.storage.wal import WriteAheadLog
 from comity.ops.errors import CommandError
 from comity.ops.local.data_dir import node_directories
 from comity.server.disk.datadir import lock_holder

@@ -21,7 +21,7 @@ from comity.backup.salvage import (
     salvage,
 )
 from comity.formats.keyspace_names import keyspace_of_group
-from comity.node import Host
+from comity.node.host import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import format_table
 from comity.ops.backup_common import ProgressBar, audit_records, disk_key, scratch_storage

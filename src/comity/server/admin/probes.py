@@ -14,7 +14,7 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.server.admin.http import Request, Response, error_response, text_response
 
 if TYPE_CHECKING:
-    from comity.node import Host
+    from comity.node.host import Host
 
 LIVENESS_PATH, READINESS_PATH = "/livez", "/readyz"
 OK, NOT_READY = text_response("ok\n"), text_response("not ready\n", 503)

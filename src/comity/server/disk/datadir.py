@@ -42,7 +42,7 @@ from comity.system.files import (
 from comity.system.forks import after_fork
 
 if TYPE_CHECKING:  # Clients import this module to find the local cluster, and must not wait for the node.
-    from comity.node import NodeLimits
+    from comity.node.runtime.config import NodeLimits
 
 FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""

@@ -10,7 +10,7 @@ import msgspec
 
 from comity.keyspaces import gateways
 from comity.keyspaces.catalogue import CatalogueDecoder
-from comity.node import WriteAheadLog
+from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.raft import records
 from comity.replica import EntryKind, Member, Members, UnusableRecord, decode_members
 from comity.replica.core import Recovered

@@ -43,8 +43,8 @@ from comity.formats.handshake import (
     encode_rejection,
     prove,
 )
-from comity.node import Envelope
 from comity.node.fast_path.entry import MAX_STEP_ENVELOPES
+from comity.node.runtime.turn import Envelope
 from comity.observe.log import error_text
 from comity.parsing.addresses import replace_wildcard
 from comity.server.host_loop import HostLoop

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from comity.formats import resp
 from comity.formats.snapshots import decode_chunk, encode_chunk
 from comity.formats.versions import SUPPORTED
-from comity.node import Host
+from comity.node.host import Host
 from comity.protocols.byzantine import messages, signatures
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 from comity.protocols.byzantine.client import SignedReply, SignedRequest

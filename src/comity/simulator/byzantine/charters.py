@@ -12,7 +12,7 @@ from functools import cache
 from hashlib import sha256
 
 from comity.formats.versions import SUPPORTED
-from comity.node import Host
+from comity.node.host import Host
 from comity.protocols.byzantine import ByzantineOptions, signatures
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, Replica
 from comity.protocols.byzantine.messages import Vote

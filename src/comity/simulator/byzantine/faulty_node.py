@@ -13,8 +13,9 @@ from typing import Any
 
 import msgspec
 
-from comity.node import Host, Turn
+from comity.node.host import Host
 from comity.node.runtime.messages.core import KIND_CORE
+from comity.node.runtime.turn import Turn
 from comity.replica import NodeId, SeededRng
 
 MISBEHAVIORS = {

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import hiredis
 
-from comity.node import Host
 from comity.node.commands.pubsub.event_relay import REFRESH_NS
+from comity.node.host import Host
 from comity.protocols.raft import RaftCore
 from comity.simulator.causes.conversation import Conversation, Request
 from comity.simulator.causes.sources import Sources, after

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from comity.checkers import History
-from comity.node import Envelope
 from comity.node.groups.local import Replica
+from comity.node.runtime.turn import Envelope
 from comity.replica.sim_profiles import DiagramStyle
 from comity.simulator.generate import run_case
 from comity.simulator.runtime.cluster import Cluster

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import permutations
 
-from comity.node import Host
+from comity.node.host import Host
 from comity.protocols.raft import RaftCore
 from comity.replica import TransferLeadership
 from comity.simulator.runtime.cluster import Cluster

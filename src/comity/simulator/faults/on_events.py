@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 
 from msgspec.structs import replace
 
-from comity.node import Host
+from comity.node.host import Host
 from comity.node.runtime.turn import Turn
 from comity.replica import SeededRng
 from comity.simulator.runtime.cluster import Cluster

@@ -7,10 +7,10 @@ from copy import copy
 from typing import cast
 
 from comity.keyspaces.catalogue import ENGINE, GroupSpec
-from comity.node import Host
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.host import Host
 from comity.simulator.errors import ViolationFound
 from comity.simulator.harness.backend_rows import stored_keys
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze

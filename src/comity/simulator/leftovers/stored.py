@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.node import Host
 from comity.node.groups.external import layout as backend_layout
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.log.replica import LogReplica
+from comity.node.host import Host
 from comity.protocols.engine.contract import ERASED, VALUES, Row
 from comity.simulator.runtime.process import Process
 from comity.store.engines import layout

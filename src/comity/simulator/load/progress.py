@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import reduce
 from operator import or_
 
-from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
+from comity.node.host import Host
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
 from comity.replica.logged import LoggedCore

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from comity.keyspaces import gateways
-from comity.node import WriteAheadLog
 from comity.node.groups.peers import Peers
+from comity.node.storage.wal import WriteAheadLog
 from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, quick, world

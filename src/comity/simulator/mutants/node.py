@@ -7,12 +7,13 @@ from functools import partial
 from typing import Any
 
 from comity.formats.snapshots import decode_chunk, encode_chunk
-from comity.node import Host, WriteAheadLog
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.log.batching import InflightBatch
 from comity.node.groups.log.writes import WritePipeline
+from comity.node.host import Host
 from comity.node.runtime.messages import core as messages
+from comity.node.storage.wal import WriteAheadLog
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import LEADERS_CUT_OFF, often, world

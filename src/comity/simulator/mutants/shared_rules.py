@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from comity.formats.wal import LogRecord
-from comity.node import WriteAheadLog
+from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import LEADER, Elections
 from comity.protocols.raft.leader import RaftLeader

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from comity.node import Host
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.commands.pubsub.handlers import PubSub
@@ -14,6 +13,7 @@ from comity.node.commands.pubsub.receiver import PublicationReceiver
 from comity.node.commands.pubsub.sender import PublicationSender, Replies
 from comity.node.dispatch.blocking.clients import BlockedClients
 from comity.node.dispatch.tracking import TrackingTable
+from comity.node.host import Host
 from comity.node.runtime.errors import NO_QUORUM
 from comity.node.runtime.messages.publication import Publication
 from comity.node.txn.validate import read_sets

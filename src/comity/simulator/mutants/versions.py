@@ -6,8 +6,8 @@ from typing import Any
 
 from comity.formats.versions import UNANNOUNCED_FORMATS
 from comity.keyspaces.catalogue import Catalogue, with_format
-from comity.node import Host
 from comity.node.control.cluster_version import ClusterVersion
+from comity.node.host import Host
 from comity.replica import SeededRng
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.mutants.mutation import Mutant

@@ -8,7 +8,7 @@ from typing import Protocol
 import msgspec
 
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
-from comity.node import Host
+from comity.node.host import Host
 from comity.node.runtime.messages.core import KIND_CORE
 from comity.node.runtime.turn import Envelope, WalWrite
 from comity.protocols.raft import RaftCore

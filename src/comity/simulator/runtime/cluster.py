@@ -8,9 +8,9 @@ from typing import Any
 from comity.checkers import History, Recorder
 from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.keyspaces.catalogue import GroupSpec
-from comity.node import Host
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.host import Host
 from comity.replica import Protocol
 from comity.simulator.runtime.environment import CLIENT_DELAY_NS, Environment, Protocols
 from comity.simulator.runtime.event_loop import EventLoop

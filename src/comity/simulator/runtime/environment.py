@@ -11,10 +11,10 @@ from typing import cast
 
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
-from comity.node import Envelope, Host
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
-from comity.node.runtime.turn import Turn
+from comity.node.host import Host
+from comity.node.runtime.turn import Envelope, Turn
 from comity.protocols import load
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.plugins import read

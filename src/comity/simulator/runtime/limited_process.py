@@ -13,9 +13,9 @@ from functools import partial
 from heapq import heapreplace
 from typing import Any, TypeVar, cast
 
-from comity.node import Host
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
+from comity.node.host import Host
 from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
 from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.metered_engine import MeteredEngine

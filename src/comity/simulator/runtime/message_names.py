@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from comity.node import Envelope
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.turn import Envelope
 from comity.protocols.paxos.core import PaxosCore
 from comity.replica import Codec
 

@@ -11,12 +11,15 @@ import msgspec
 from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
-from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
+from comity.node.assemble import DriverHooks
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.fast_path import CollectedOutput
 from comity.node.groups.local import Replica
+from comity.node.host import Host
+from comity.node.runtime.config import HostConfig, KeyspaceConfig, NodeLimits
 from comity.node.runtime.messages.repair import RepairOrder
-from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
+from comity.node.runtime.turn import Envelope, Job, LongTask, Turn, WalWrite
+from comity.node.storage.wal import WriteAheadLog
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.protocols.raft import RaftCore

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from comity.node import Envelope
+from comity.node.runtime.turn import Envelope
 from comity.replica import Codec
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.message_names import decode_messages, names_of

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import Host, NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.client_input import MAX_QUEUE_BYTES
+from comity.node.host import Host
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import OVERLOADED
 
 LARGE_NUMBER = b"9" * 5000

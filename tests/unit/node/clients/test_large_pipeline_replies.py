@@ -6,10 +6,10 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
-from comity.node import NodeLimits
 from comity.node.clients import manager, output_room
 from comity.node.dispatch import client_input, proxy_server
 from comity.node.groups.log import reads
+from comity.node.runtime.config import NodeLimits
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 KEYS = [f"k:{number}" for number in range(40)]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.runtime.config import NodeLimits
 
 MEBIBYTE = 1 << 20
 

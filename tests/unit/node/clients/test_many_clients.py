@@ -7,8 +7,8 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import Host
 from comity.node.dispatch.blocking.waiters import Waiter
+from comity.node.host import Host
 
 pytestmark = pytest.mark.slow
 

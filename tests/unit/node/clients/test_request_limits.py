@@ -9,9 +9,9 @@ from tests.support.settled_cluster import settled_cluster
 from comity.formats.requests import RequestParser
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import Formats
-from comity.node import NodeLimits
 from comity.node.clients import connection as connection_module
 from comity.node.groups.log import batching, proposer
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.route.multi import QUEUED_PER_TURN
 

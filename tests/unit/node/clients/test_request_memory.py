@@ -11,10 +11,10 @@ from tests.support.memory_cluster import Cluster, encode
 from tests.support.uploads import Uploader, feed
 
 from comity.formats import resp
-from comity.node import NodeLimits
 from comity.node.clients import input_room, manager, output_room
 from comity.node.dispatch import client_input, link_room, scatter_gather
 from comity.node.groups.log import reads
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.request_memory import Use
 from comity.units import KIB, MIB
 

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 BAD_EXEC = b"-EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command\r\n"
 NOT_AN_INTEGER = b"-ERR value is not an integer or out of range\r\n"

@@ -8,8 +8,8 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.waiting_clients import ASYNC, Client, cluster_with, outsider, replicas, separate
 
-from comity.node import Turn
 from comity.node.runtime.messages import core as messages
+from comity.node.runtime.turn import Turn
 
 WRITES = {
     "command": ["SET fast:k 1"],

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Host
+from comity.node.host import Host
 from comity.node.txn.lua import long_scripts
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, Formats
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.storage.wal import WriteAheadLog
 from comity.store.command_table import TABLE
 from comity.store.engines import layout

@@ -9,7 +9,7 @@ from tests.support.bad_nodes import BALLAST, SLOW_TRANSFERS
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 SET_USER = ("ACL", "SETUSER", "shop", "on", "nopass")
 

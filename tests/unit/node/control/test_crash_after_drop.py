@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 BOUNDS = NodeLimits(segment_bytes=4 << 10, log_bytes=64 << 10, flush_interval_ns=50_000_000)
 

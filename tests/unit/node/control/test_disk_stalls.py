@@ -8,10 +8,11 @@ from collections.abc import Collection
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Job, NodeLimits, Turn, WalWrite
 from comity.node.assemble import DriverHooks
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import DISK_STALLED
+from comity.node.runtime.turn import Job, Turn, WalWrite
 from comity.units import SECOND_NS
 
 OK = b"+OK\r\n"

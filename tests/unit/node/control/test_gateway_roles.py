@@ -9,7 +9,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED
 from comity.keyspaces import gateways
-from comity.node import DriverHooks
+from comity.node.assemble import DriverHooks
 from comity.node.control.migration.coordinator import CLEANUP_GRACE_NS
 from comity.replica import AddMember, Done, Member, PromoteMember, RemoveMember
 from comity.simulator.previous_release import PREVIOUS_FORMATS

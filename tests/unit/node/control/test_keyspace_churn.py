@@ -12,7 +12,7 @@ import pytest
 from tests.support import memory_cluster
 from tests.support.memory_cluster import Cluster
 
-from comity.node import KeyspaceConfig, NodeLimits
+from comity.node.runtime.config import KeyspaceConfig, NodeLimits
 
 MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 LEVELS = ["linearizable", "session", "eventual", "causal"]

@@ -11,10 +11,10 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settling import run_until_settled
 
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
-from comity.node import NodeLimits
 from comity.node.dispatch.catalogue_lease import PATIENCE_NS
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
+from comity.node.runtime.config import NodeLimits
 from comity.replica import Record
 from comity.store.engines import layout
 

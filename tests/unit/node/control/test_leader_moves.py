@@ -5,8 +5,8 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.detectors import GrayFailures
-from comity.node import NodeLimits
 from comity.node.control import leader_moves
+from comity.node.runtime.config import NodeLimits
 from comity.replica import TransferLeadership
 
 pytestmark = pytest.mark.slow

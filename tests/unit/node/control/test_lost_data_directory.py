@@ -8,8 +8,8 @@ from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
 from comity.formats.versions import FLOOR, SUPPORTED
-from comity.node import NodeLimits, WriteAheadLog
-from comity.node.storage.wal import HOST_GROUP, Boot
+from comity.node.runtime.config import NodeLimits
+from comity.node.storage.wal import HOST_GROUP, Boot, WriteAheadLog
 from comity.replica import AddMember, Member
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 from comity.store.engines.memory import MemoryEngine

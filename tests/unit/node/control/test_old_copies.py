@@ -11,10 +11,10 @@ from tests.support.memory_client import Client
 from tests.support.restored_machines import MODES, OK, Machines, RestoredMachines
 from tests.support.waiting import run_until
 
-from comity.node import NodeLimits
 from comity.node.control.controller import Controller
 from comity.node.groups import factory
 from comity.node.groups.directory_checks import lost_state_rejection
+from comity.node.runtime.config import NodeLimits
 from comity.protocols.chain.core import ChainCore
 from comity.protocols.primary_backup.core import PrimaryBackupCore
 from comity.replica import CoreContext

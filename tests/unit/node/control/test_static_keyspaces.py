@@ -10,7 +10,7 @@ from tests.support.settling import run_until_settled
 
 from comity.keyspaces.catalogue import GroupSpec, KeyspaceError
 from comity.keyspaces.creation import KeyspaceSpec, check, describe_mismatch
-from comity.node import ConfigError, HostConfig
+from comity.node.runtime.config import ConfigError, HostConfig
 from comity.protocols import load
 from comity.replica import Member, View
 
@@ -264,7 +264,7 @@ def test_spec_check_does_not_depend_on_the_member_count() -> None:
 
 
 def test_keyspace_configured_twice_is_rejected() -> None:
-    from comity.node import KeyspaceConfig
+    from comity.node.runtime.config import KeyspaceConfig
 
     with pytest.raises(ConfigError, match="duplicate keyspace name"):
         HostConfig(

@@ -8,7 +8,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 
 from comity.keyspaces import catalogue
-from comity.node import Turn
+from comity.node.runtime.turn import Turn
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.formats.requests import RequestParser, parse_single
-from comity.node import NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.store.scripts.lua import sha_of
 

@@ -14,10 +14,10 @@ from tests.support.memory_client import OK, Client
 from tests.support.old_entries import log_in_format
 from tests.support.queue_cluster import GATEWAY, Queues
 
-from comity.node import Host
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.dispatch import clock_votes
 from comity.node.groups.local import LogReplicaBase
+from comity.node.host import Host
 from comity.node.runtime.messages.core import KIND_CORE, KIND_FORWARD, KIND_SYSTEM_CLOCK_REPLY
 from comity.node.txn.lua import runner
 from comity.store.command_table import INTERNAL, TABLE

@@ -9,9 +9,10 @@ from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
-from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch import scatter_gather
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.turn import Turn
 from comity.replica import NEVER
 
 OK = b"+OK\r\n"

@@ -7,9 +7,10 @@ from collections import defaultdict, deque
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
-from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.groups.proxy import GroupProxy
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.turn import Turn
 
 pytestmark = pytest.mark.slow
 

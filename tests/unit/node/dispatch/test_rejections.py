@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import Host, HostConfig, NodeLimits, WriteAheadLog
+from comity.node.host import Host
+from comity.node.runtime.config import HostConfig, NodeLimits
+from comity.node.storage.wal import WriteAheadLog
 from comity.protocols import load
 from comity.replica import Member, RemoveMember
 from comity.store.engines.memory import MemoryEngine

@@ -6,8 +6,8 @@ import pytest
 from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
 
-from comity.node import NodeLimits
 from comity.node.control.migration.coordinator import MigrationCoordinator
+from comity.node.runtime.config import NodeLimits
 from comity.store.payloads.batches import encode_rewind
 
 DAY_MS = 86_400_000

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import NodeLimits
 from comity.node.groups.log.linger import MAX_LINGER_NS
 from comity.node.groups.log.replica import MAX_DEFERRED_TURNS, LogReplica
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.turn import Turn
 from comity.protocols.raft.core import RaftCore
 from comity.replica import Committed, EntryKind

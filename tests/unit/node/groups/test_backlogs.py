@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
 from comity.node.groups import backlogs, segment_retention
 from comity.node.groups.log.old_entries import oldest_index, read_entries
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.backup import SESSION_ID_SETTING
 from comity.store.engines import layout
 from comity.store.persistence.backlog import write_change

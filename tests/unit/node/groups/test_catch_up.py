@@ -10,9 +10,10 @@ from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.verdicts import reports_of
 
-from comity.node import NodeLimits, WriteAheadLog
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.config import NodeLimits
 from comity.node.status.verdict import judge
+from comity.node.storage.wal import WriteAheadLog
 from comity.replica.logged import LoggedCore
 from comity.store.persistence.backlog import has_records
 

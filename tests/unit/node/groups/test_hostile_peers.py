@@ -10,7 +10,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.formats.errors import FrameError
 from comity.formats.handshake import HELLO_KIND, Hello, decode_hello
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.core import (
     KIND_CORE,
     KIND_DIRTY_KEYS_REQUEST,

@@ -5,9 +5,9 @@ import random
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import NodeLimits
 from comity.node.dispatch.direct import DirectDispatch
 from comity.node.groups.keyed.direct import DirectOperations
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import OVERLOADED
 
 TEMPLATES = (

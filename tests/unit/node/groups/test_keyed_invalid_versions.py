@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Envelope, Turn
 from comity.node.runtime.messages.core import KIND_CORE
+from comity.node.runtime.turn import Envelope, Turn
 
 HUGE_NUMBERS = (1 << 60, (1 << 62) - 2, (1 << 62), (1 << 63) - 1, (1 << 64) - 1)
 KEYS = ("k:a", "k:b", "k:c")

@@ -12,8 +12,8 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.replies import ReplyParser
 
-from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.runtime.turn import Turn
 

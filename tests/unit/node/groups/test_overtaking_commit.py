@@ -2,7 +2,7 @@
 
 from tests.support.memory_client import Client, started
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.units import MILLISECOND_NS
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Turn
 from comity.node.runtime.messages.core import KIND_ALIVE
+from comity.node.runtime.turn import Turn
 from comity.replica import TransferLeadership
 
 QUIET_MS = 1500

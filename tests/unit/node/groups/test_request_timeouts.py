@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.replica import TransferLeadership
 
 NOTHING_DONE = b"-CLUSTERDOWN no quorum: nothing was done"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.storage.kept_segments import MemorySegmentStore
 from comity.units import KIB, MIB
 

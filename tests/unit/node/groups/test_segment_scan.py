@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
-from comity.node import WriteAheadLog
 from comity.node.groups.log import segment_scan
 from comity.node.storage import segment_cache
 from comity.node.storage.kept_segments import KeepLimits, MemorySegmentStore
+from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER
 from comity.replica.effects import Effects
 from comity.replica.logged.log import Log

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.uploads import Uploader, feed
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.replica.members import TransferLeadership
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import MILLISECOND_NS, encode
 
-from comity.node import Host
+from comity.node.host import Host
 from comity.node.runtime.messages.core import KIND_CORE
 from comity.protocols.raft.messages import CODEC, AppendReply
 from comity.replica import AddMember, InvariantBroken, RemoveMember, ReplaceMembers, TransferLeadership

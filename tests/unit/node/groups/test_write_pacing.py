@@ -8,8 +8,8 @@ import pytest
 from tests.support.memory_client import Client
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 
-from comity.node import NodeLimits
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.runtime.config import NodeLimits
 from comity.store.engines.compaction import LEVEL_ZERO_FILES, MAX_LEVEL_ZERO_FILES, pressure_of
 
 pytestmark = pytest.mark.slow

@@ -18,9 +18,9 @@ from tests.support.searching import (
     write_documents,
 )
 
-from comity.node import NodeLimits
 from comity.node.control.index_activation import IndexActivation
 from comity.node.groups.internal_requests import submit
+from comity.node.runtime.config import NodeLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.search import shard_search
 from comity.store.search.activation import CONFIGURE, configure_command

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Turn
 from comity.node.runtime.messages import core as messages
 from comity.node.runtime.messages.history import HistorySamples, Marker, Sample, Traffic
+from comity.node.runtime.turn import Turn
 from comity.node.status.history import keeper, timeline
 from comity.node.status.history.sampler import Counts
 from comity.node.status.history.timeline import COARSE_S, FINE_S, RETENTION_S, Timeline

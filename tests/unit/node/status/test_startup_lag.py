@@ -10,7 +10,7 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 from tests.support.narrow_cluster import NarrowCluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.ops.copy_progress import replicas_behind
 from comity.ops.settled import decoded
 from comity.server.admin.http import Request

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 
 
 @pytest.mark.slow

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.support.memory_cluster import Cluster
 
-from comity.node import NodeLimits
 from comity.node.host import Host
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.turn import Job
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError

@@ -6,7 +6,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.replies import parse_replies
 from tests.support.scripts import send_together
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.txn.execute import fetched
 from comity.units import MILLISECOND_NS
 

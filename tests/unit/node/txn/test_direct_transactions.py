@@ -8,7 +8,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import encode
 
 from comity.formats.requests import RequestParser
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.request_memory import SMALL_BYTES
 from comity.node.txn.retries import Retries
 from comity.node.txn.route.direct import DirectTransactions

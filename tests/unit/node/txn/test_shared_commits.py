@@ -6,8 +6,8 @@ from tests.support.scripts import send_together
 from tests.support.slow_coordinator import delay
 from tests.unit.node.txn.forms import multi, prepare, script, single_node
 
-from comity.node import NodeLimits
 from comity.node.groups import proxy
+from comity.node.runtime.config import NodeLimits
 from comity.node.txn.commit import coordinator
 from comity.protocols.two_phase import Step
 

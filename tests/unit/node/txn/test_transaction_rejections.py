@@ -5,7 +5,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import send_together
 from tests.unit.node.txn.forms import multi, prepare, script, single_node
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.txn.execute import fetched, on_view
 from comity.node.txn.route import watch
 

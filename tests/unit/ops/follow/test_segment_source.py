@@ -15,7 +15,7 @@ from comity.backup.errors import TargetError
 from comity.backup.format import Packer
 from comity.backup.housekeeping import Housekeeper
 from comity.keyspaces import databases
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.backup import SESSION_ID_SETTING, Progress
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from comity.node import Envelope
+from comity.node.runtime.turn import Envelope
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.network import LOST, Network
 from comity.simulator.settings import Settings

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 
-from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY_EXECUTED
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.leaderless.registers import MAX_REGISTER_BYTES, TOO_LARGE

@@ -6,9 +6,9 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 
 from comity.keyspaces import migrations
-from comity.node import NodeLimits
 from comity.node.commands.pubsub.event_source import EventSource
 from comity.node.control.migration import coordinator
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.messages.event import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST
 from comity.units import SECOND_NS
 

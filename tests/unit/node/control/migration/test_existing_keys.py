@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node import Host
 from comity.node.control.migration import client_export, worker
 from comity.node.control.migration.worker import InflightCopy, MigrationWorker
+from comity.node.host import Host
 from comity.store.commands.migration import IMPORT_SESSIONS
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.units import MILLISECOND_NS

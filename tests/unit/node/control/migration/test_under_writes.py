@@ -8,7 +8,7 @@ import pytest
 from tests.support.delayed_cluster import DelayedCluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node import NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.units import SECOND_NS
 
 KEYS, WRITES_PER_STEP, STEP_MS = 10_000, 300, 100
