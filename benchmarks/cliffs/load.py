@@ -109,16 +109,27 @@ def measure(server: Server, row: Row, client_count: int, cpu_seconds: float) -> 
         nodes = itertools.islice(itertools.cycle(row.nodes), row.clients or client_count)
         clients = [stack.enter_context(closing(Client(server, row.operation, n, selector))) for n in nodes]
         drive(clients, selector, listeners, lambda done: done >= len(clients))
-        settle(server)
-        before, start, enough = server.cpu_us(), time.monotonic(), False
+        return sample(server, clients, selector, listeners, cpu_seconds)
 
-        def is_enough(done: int) -> bool:
-            nonlocal enough
-            enough = enough or (done % 32 == 0 and sum(server.cpu_us()) - sum(before) > cpu_seconds * 1e6)
-            return enough
 
-        done = drive(clients, selector, listeners, is_enough)
-        elapsed = time.monotonic() - start
-        settle(server)
-        used = [after - earlier for after, earlier in zip(server.cpu_us(), before, strict=True)]
+def sample(
+    server: Server,
+    clients: list[Client],
+    selector: selectors.BaseSelector,
+    listeners: Listeners,
+    cpu_seconds: float,
+) -> Sample:
+    """Run clients that are connected already, until the server has used `cpu_seconds`."""
+    settle(server)
+    before, start, enough = server.cpu_us(), time.monotonic(), False
+
+    def is_enough(done: int) -> bool:
+        nonlocal enough
+        enough = enough or (done % 32 == 0 and sum(server.cpu_us()) - sum(before) > cpu_seconds * 1e6)
+        return enough
+
+    done = drive(clients, selector, listeners, is_enough)
+    elapsed = time.monotonic() - start
+    settle(server)
+    used = [after - earlier for after, earlier in zip(server.cpu_us(), before, strict=True)]
     return Sample(sum(used) / done, max(used) / done, done / elapsed)
