@@ -5,14 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from comity.node.groups.local import Replica
-from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.config import TAILS_DIVISOR, NodeLimits
 from comity.replica.core import SharedBuffer
 from comity.replica.logged.core import LoggedCore
-
-TAILS_DIVISOR = 8
-"""The entries that no live replica needs get the limit divided by this. New WAL segments repeat them, which
-briefly takes several times their size.
-"""
 
 
 def share_logs(replicas: Collection[Replica], bounds: NodeLimits) -> None:

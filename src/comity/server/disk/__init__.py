@@ -10,4 +10,5 @@ Start with `datadir.py`, which lists what the directory contains.
     A full disk         headroom sees it coming, and ballast releases reserved space
     Damage              stored_files reads for the scrub, and repair_files has the files of a repair
                         start_files restores the small files that the next start needs
+                        uncached_reads bypasses the page cache
 """

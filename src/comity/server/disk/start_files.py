@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from comity.server.disk.stored_files import read_uncached
+from comity.server.disk.uncached_reads import read_uncached
 from comity.store.engines.table_files import DamagedFileError
 from comity.system.files import replace_file
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import errno
-import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comity.node.scrub.files import EngineFile, StartFile, StoredFiles
+from comity.server.disk.uncached_reads import read_uncached
 from comity.store.engines import layout
 from comity.store.engines.manifest import CURRENT_FILE, manifest_name, verify_manifest
 from comity.store.engines.table_files import DamagedFileError, verify_table
-from comity.system.calls import drop_cached_pages
 from comity.system.files import replace_file
 
 if TYPE_CHECKING:
@@ -23,20 +21,7 @@ PROGRESS_FILE = "scrub"
 READ_BYTES = 1 << 20
 NEWEST_TABLES = 32
 """How many tables are looked up in the MANIFEST, because compactions append to it beyond its mark."""
-_DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 _ALL_GROUPS = range(1 << 32)
-
-
-def read_uncached(path: Path, offset: int, size: int) -> bytes:
-    """Read from the disk itself. Raise `DamagedFileError` if the file is at fault, or else `OSError`."""
-    try:
-        with path.open("rb", buffering=0) as file:
-            drop_cached_pages(file.fileno(), offset, size)
-            return os.pread(file.fileno(), size, offset)
-    except OSError as error:
-        if error.errno in _DAMAGE_ERRORS:
-            raise DamagedFileError(f"the file cannot be read: {error.strerror}") from error
-        raise
 
 
 class _ReadAhead:
