@@ -6,7 +6,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import closing
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import hiredis
 
@@ -38,14 +38,18 @@ class Client:
         self.server = server
         self._connection = server.enter_context(closing(server.connect()))
 
+    def __call__(self, *command: Any) -> Any:
+        """Send one command, and return its reply."""
+        return self._connection(*command)
+
     def knows(self, names: Sequence[str]) -> bool:
         """Return whether the server has all these commands."""
         return all(self._connection("COMMAND", "INFO", *names))
 
-    def send(self, commands: Sequence[Command]) -> None:
+    def send(self, commands: Sequence[Command], depth: int = PIPELINE) -> None:
         """Send commands in pipelines. Raise any error, also one inside the reply to EXEC."""
-        for start in range(0, len(commands), PIPELINE):
-            for reply in self._connection.pipeline(commands[start : start + PIPELINE]):
+        for start in range(0, len(commands), depth):
+            for reply in self._connection.pipeline(commands[start : start + depth]):
                 for element in reply if isinstance(reply, list) else ():
                     if isinstance(element, hiredis.ReplyError):
                         raise element

@@ -18,6 +18,7 @@ PROGRAMS = [
     "changes --watchers 2 --writes 10 --sets 1000 --rounds 1",
     "cutover --keys 2000 --hold 1",
     "every_command --keys 2 --seconds 0",
+    "features --sizes 1000 --keys 1000 --rounds 1",
     "gossip_collections --requests 20 --rounds 1",
     "idle --seconds 2",
     "json_documents --rounds 1 --seconds 0.5",
