@@ -2,6 +2,7 @@
 
 import pytest
 from tests.simulation.coordination import BackendRun, Run
+from tests.simulation.lock_queues import QueueRun
 
 from comity.blocks.coordination import election, locks, membership
 from comity.client import leases
@@ -19,6 +20,11 @@ def test_holders_are_exclusive_and_fenced_and_all_recovers(seed):
 @pytest.mark.parametrize("seed", [0, *map(soak, range(1, 100))])
 def test_all_recovers_from_backend_restarts_and_failed_callbacks(seed):
     BackendRun(seed).check()
+
+
+@pytest.mark.parametrize("seed", [*range(4), *map(soak, range(4, 100))])
+def test_waiters_are_served_in_order_at_once_and_without_polling(seed):
+    QueueRun(seed).check()
 
 
 @pytest.mark.soak

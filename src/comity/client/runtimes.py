@@ -101,6 +101,10 @@ class Runtime(abc.ABC):
         """Return a random number in a range."""
         return random.uniform(low, high)
 
+    def scope(self) -> tuple[object, ...]:
+        """Return objects that are the same for all callers that can share background work."""
+        return (self,)
+
     async def sleep(self, seconds: float) -> None:
         """Let time pass."""
         await self.flag().wait(seconds)
@@ -187,6 +191,9 @@ class _RealRuntime(Runtime):
         if isinstance(reply, CommandError):
             raise reply
         return reply
+
+    def scope(self) -> tuple[object, ...]:
+        return self._store, asyncio.get_running_loop() if self._is_async else None
 
     def flag(self) -> Flag:
         return _TaskFlag() if self._is_async else _ThreadFlag()

@@ -1,6 +1,6 @@
 """What the locks on one store remember for a few seconds, since programs create a `Lock` for each use.
 
-Losing an entry costs only another check or a later pause, so threads and forks need no mutex.
+Losing an entry costs only another check, so threads and forks need no mutex.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ from comity.blocks._node_ids import NodeId, plain_id
 from comity.blocks.coordination.checks import time_limit_s
 from comity.blocks.coordination.deadlines import Deadlines, deadlines_of
 from comity.blocks.coordination.turns import Turns
-from comity.client.leases import PAUSE_S, AsyncLease, Lease, _BaseLease, _text
+from comity.client.lease_waits import text
+from comity.client.leases import AsyncLease, Lease, _BaseLease
 from comity.client.runtimes import STORE_ERRORS, AsyncStore, Flag, Store, is_transient
 from comity.system.forks import after_fork
 
@@ -27,13 +28,6 @@ CLOCK_CHECK_S = 0.25
 """How often a holder reads its clock. Timers stop while the machine is suspended, but that clock does not."""
 CHECK_VALID_S = 5.0
 """How long a passed check of a keyspace also counts for other locks on the same store."""
-YIELD_S = PAUSE_S[1] + 0.05
-"""How long a busy holder leaves the lock free. Every waiter polls within this time."""
-YIELD_SHARE = 0.1
-"""The free time that a holder owes for each second with the lock. It pauses once it owes `YIELD_S`.
-
-It cannot see waiters, because they write nothing. Gaps between its uses count, so most holders never pause.
-"""
 
 
 class _BaseLock(_BaseLease):
@@ -58,11 +52,7 @@ class _BaseLock(_BaseLease):
         self._accepts_lost_writes = boolean("accept_lost_writes", accept_lost_writes)
         self._is_checked = False
         self._own_deadlines = Deadlines()
-        self._busy_since_s = 0.0
-        """When this acquisition began, moved back by the earlier use for which free time is still owed."""
-        self._pauses_at_release = False
         self._may_read = True
-        self._last_slots: list[str] = []
         self._turns = Turns()
         self._turn: Flag | None = None
         """The turn that has acquired it."""
@@ -91,7 +81,7 @@ class _BaseLock(_BaseLease):
         return True
 
     def _forget(self) -> None:
-        self._slot_value, self.number, self._is_acquiring = "", 0, False
+        self._slot_value, self.number, self._place = "", 0, None
         self._lapsed_value = ""
         self._ended, self._turns, self._turn = self._runtime.flag(), Turns(), None
 
@@ -99,20 +89,14 @@ class _BaseLock(_BaseLease):
     def _store_deadlines(self) -> Deadlines:
         return deadlines_of(self.client) or self._own_deadlines
 
-    @property
-    def _holder_deadlines(self) -> Deadlines:
-        """With a count above 1, each object is a holder of its own, and must not make the others pause."""
-        return self._own_deadlines if len(self._permit_keys) > 1 else self._store_deadlines
-
     async def _acquire_in_turn(self, caller: object, timeout_s: float) -> bool:
         deadline_s, turn = self._runtime.now_s() + timeout_s, self._runtime.flag()
         try:
             self._turns.join(turn, caller)
-            if turn.is_set() or await self._wait_for_turn(turn, caller, timeout_s):
-                await self._yield_to_waiters(deadline_s)
-                if await self._acquire(deadline_s - self._runtime.now_s()):
-                    self._turn = turn
-                    return True
+            is_first = turn.is_set() or await self._wait_for_turn(turn, caller, timeout_s)
+            if is_first and await self._acquire(deadline_s - self._runtime.now_s()):
+                self._turn = turn
+                return True
         except BaseException:
             self._turns.leave(turn)
             raise
@@ -135,28 +119,6 @@ class _BaseLock(_BaseLease):
             raise RuntimeError(f"lock {self.name!r} has a count above 1; use one object per holder")
         return await turn.wait(None if timeout_s == math.inf else timeout_s)
 
-    async def _yield_to_waiters(self, deadline_s: float) -> None:
-        """Pause if that is due, unless it would take over half of the caller's time. Then `release` does."""
-        pause_s = self._due_pause_s()
-        self._pauses_at_release = pause_s > max(0.0, deadline_s - self._runtime.now_s()) / 2
-        if pause_s and not self._pauses_at_release:
-            await self._runtime.sleep(pause_s)
-
-    def _due_pause_s(self) -> float:
-        return self._holder_deadlines.left_s(("pause", self.name), self._runtime.now_s())
-
-    def _hold(self, owner: str, number: int, sent_s: float) -> None:
-        owed_s = self._holder_deadlines.left_s(("owed", self.name), sent_s)
-        self._busy_since_s = sent_s - owed_s / YIELD_SHARE
-        super()._hold(owner, number, sent_s)
-
-    def _owe_free_time(self) -> None:
-        now_s, deadlines = self._runtime.now_s(), self._holder_deadlines
-        owed_s = (now_s - self._busy_since_s) * YIELD_SHARE
-        deadlines.start(("owed", self.name), now_s, min(owed_s, YIELD_S))
-        if owed_s >= YIELD_S:
-            deadlines.start(("pause", self.name), now_s, YIELD_S)
-
     async def _release(self) -> None:
         turn, self._turn = self._turn, None
         if turn is None:
@@ -165,32 +127,22 @@ class _BaseLock(_BaseLease):
         try:
             self._turns.disown(turn)
             await super()._release()
-            self._owe_free_time()
-            pause_s = self._due_pause_s() if self._pauses_at_release else 0
         finally:
             self._turns.leave(turn)
-        if pause_s:
-            await self._runtime.sleep(pause_s)
 
-    async def _look_for_other_holders(self, owner: str) -> bool:
-        """Look with a read, because even a script that writes nothing is a log entry.
-
-        If the holders have changed, a request is due anyway. One that followed the read of a free slot would
-        always lose to a holder that acquires again at once.
-        """
+    async def _has_same_holders(self, owner: str) -> bool:
+        """Look with a read, because even a script that writes nothing is a log entry."""
         if not self._may_read:
             return False
         try:
-            slots = [_text(each or "") for each in await self._read_slots_once()]
+            slots = [text(each or "") for each in await self._read_slots_once()]
         except STORE_ERRORS as error:
             if is_transient(error):
                 raise
             self._may_read = False  # The user may be allowed only the script.
             return False
         tokens = (each.rpartition(" ")[2] for each in slots)
-        self._highest_token = max([self._highest_token, *map(int, filter(str.isdecimal, tokens))])
-        earlier, self._last_slots = self._last_slots or slots, slots
-        return slots == earlier and all(each and not each.startswith(owner) for each in slots)
+        return all(token.isdecimal() and int(token) <= self._highest_token for token in tokens)
 
     async def _check_keyspace(self) -> None:
         if self._is_checked:

@@ -12,7 +12,8 @@ from typing import NamedTuple
 from comity.blocks.coordination.checks import LOG
 from comity.blocks.coordination.election import _BaseElection
 from comity.blocks.coordination.locks import _BaseLock
-from comity.client.leases import SURVIVE_OUTAGES
+from comity.client.lease_scripts import SURVIVE_OUTAGES
+from comity.client.lease_waits import Place, text
 from comity.client.runtimes import Runtime
 
 PUT = f"""{SURVIVE_OUTAGES}
@@ -55,10 +56,6 @@ class SharedRuntime(NamedTuple):
     runtime: Runtime
 
 
-def _text(word: str | bytes) -> str:
-    return word if isinstance(word, str) else word.decode(errors="replace")
-
-
 class MemberLease(_BaseLock):
     """The lease on one name in a group.
 
@@ -82,27 +79,28 @@ class MemberLease(_BaseLock):
         pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
         entries = {}
         for name, value in sorted(pairs):
-            if not (match := _ENTRY.fullmatch(_text(value))):
+            if not (match := _ENTRY.fullmatch(text(value))):
                 raise ValueError(f"the key {self._key!r} does not hold a group; use another name")
-            entries[_text(name)] = Entry(match[1], int(match[2]), match[3])
+            entries[text(name)] = Entry(match[1], int(match[2]), match[3])
         return entries
 
     async def send_data(self) -> None:
         """Store the current data ahead of the next renewal."""
         await self._keep(self.incarnation, self._lease_ms)
 
-    async def _look_for_other_holders(self, owner: str) -> bool:
+    async def _has_same_holders(self, owner: str) -> bool:
         entry = (await self.read_entries()).get(self._label)
         return entry is not None and not owner.startswith(entry.incarnation)
 
-    async def _take(self, owner: str) -> tuple[int, int]:
+    async def _take(self, owner: str, place: Place, *, will_wait: bool) -> int:
+        """A name has no queue, so `place` polls."""
         if self._lapsed_value and await self._put(self._lapsed_value, self._lease_ms, "if-own"):
-            return 1, 0  # Its field has outlasted an outage, so watchers see no change.
+            return 1  # Its field has outlasted an outage, so watchers see no change.
         self._lapsed_value = ""
         if not await self._put(owner, self._lease_ms, "if-free" if self.incarnation else "always"):
-            return 0, self._lease_ms
+            return 0
         self.incarnation = owner.partition(" ")[0]
-        return 1, 0  # A member has no fencing token.
+        return 1  # A member has no fencing token.
 
     def _hold(self, owner: str, number: int, sent_s: float) -> None:
         super()._hold(self.incarnation, number, sent_s)

@@ -249,6 +249,9 @@ class SimulatedRuntime(Runtime):
     def uniform(self, low: float, high: float) -> float:
         return self._random.uniform(low, high)
 
+    def scope(self) -> tuple[object, ...]:
+        return self, self.life, _IS_BLOCKING.get()
+
     def flag(self) -> Flag:
         return _VirtualFlag(self)
 
@@ -296,8 +299,9 @@ class SimulatedRuntime(Runtime):
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as error:
-                task.step(error)
-                raise
+                task.step(error)  # It raises the error once it has cleaned up.
+                if task.is_done:
+                    raise
             self._advance()
         result: T = task.result()
         return result

@@ -409,22 +409,17 @@ def test_holders_that_acquire_again_at_once_let_a_waiter_in(cluster, count, reus
     waiter = Lock(cluster.client(1), "job", count=count)
     for _ in range(2):
         cluster.run(0.5)
-        assert waiter.acquire(4 if timeout_s else 5)  # A pause at the release comes one turn later.
+        assert waiter.acquire(0.9)
         waiter.release()
 
 
-@pytest.mark.parametrize(("gap_s", "timeout_s", "pauses"), [(0, None, 2), (0.06, None, 0), (0, 0, 0)])
-def test_acquire_pauses_only_if_it_leaves_no_gaps_and_may_wait(cluster, gap_s, timeout_s, pauses):
-    lock, waits_s = Lock(cluster.client(1), "job"), []
+def test_busy_holder_does_not_pause_if_nobody_waits(cluster):
+    lock = Lock(cluster.client(1), "job")
     for _ in range(15):
         began_s = cluster.now_s
-        assert lock.acquire(timeout_s)
-        waits_s.append(cluster.now_s - began_s)
-        cluster.run(0.5)
-        lock.release()
-        if gap_s:
-            cluster.run(gap_s)
-    assert sum(each > 0.1 for each in waits_s) == pauses
+        with lock:
+            assert cluster.now_s < began_s + 0.1
+            cluster.run(0.5)
 
 
 def test_leader_whose_callback_fails_keeps_the_lead_only_on_request(cluster, caplog):
