@@ -51,9 +51,8 @@ comity simulate --replication engine --seeds N --json"""
 
 HEAD = f"""# Test evidence
 
-This page lists the recorded results of [simulation testing](../verifying/simulator.md) for each
-replication mode, and then [the tests of each guarantee](#tests-of-each-guarantee). These are randomized
-tests, not formal proofs. `make evidence` generates the results from the output of these commands:
+These are randomized tests, not formal proofs. `make evidence` records the results of these
+[simulations](../verifying/simulator.md):
 
 ```sh
 {COMMANDS}

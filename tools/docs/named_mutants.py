@@ -5,7 +5,6 @@ A result has a `commit`, and either the catching `seed` or a `failure`.
 """
 
 import json
-from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -41,11 +40,8 @@ def _listed(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in sorted(names))
 
 
-def _outcome(results: dict[str, dict]) -> str:
-    missed = [name for name, each in results.items() if "seed" not in each]
-    return f"caught {len(results) - len(missed)} of {len(results)}" + (
-        f", and missed {_listed(missed)}." if missed else "."
-    )
+def _count(results: dict[str, dict]) -> str:
+    return f"caught {sum('seed' in each for each in results.values())} of {len(results)}"
 
 
 def summary(record: dict | None, names: list[str]) -> str:
@@ -53,11 +49,15 @@ def summary(record: dict | None, names: list[str]) -> str:
     if record is None:
         return "No complete run of `make mutants` is recorded.\n"
     origin = f"commit {record['commit']}; {record['processor']}"
-    lines = [f"The last complete `make mutants` ({origin}) {_outcome(record['results'])}"]
-    later: dict[str, dict] = defaultdict(dict)
-    for name, each in record["reruns"].items():
-        later[each["commit"]][name] = each
-    lines += [f"A later run of {_listed(rows)} at commit {at} {_outcome(rows)}" for at, rows in later.items()]
+    lines = [f"The last complete `make mutants` ({origin}) {_count(record['results'])}."]
+    if record["reruns"]:
+        commits = ", ".join(sorted({each["commit"] for each in record["reruns"].values()}))
+        lines.append(f"Later runs of single mutants ({commits}) {_count(record['reruns'])}.")
+    latest = record["results"] | record["reruns"]
+    if missed := [name for name, each in latest.items() if "seed" not in each]:
+        lines.append(f"Missed in their last run: {_listed(missed)}.")
+    elif record["reruns"]:
+        lines.append("Each mutant was caught in its last run.")
     if unrun := set(names) - record["results"].keys() - record["reruns"].keys():
         lines.append(f"Added since, and in no recorded run: {len(unrun)}.")
     return "".join(f"{line}\n" for line in lines)

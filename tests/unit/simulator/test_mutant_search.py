@@ -130,7 +130,11 @@ def test_complete_run_resumes_and_a_later_one_does_not_replace_its_results(
     record = named_mutants.read(named_mutants.RECORD)
     assert named_mutants.cell(record, names) == "1 of 2"
     assert named_mutants.summary(record, [*names, "new"]).splitlines() == [
-        "The last complete `make mutants` (commit first; a processor) caught 1 of 2, and missed `gate-open`.",
-        "A later run of `gate-open` at commit second caught 1 of 1.",
+        "The last complete `make mutants` (commit first; a processor) caught 1 of 2.",
+        "Later runs of single mutants (second) caught 1 of 1.",
+        "Each mutant was caught in its last run.",
         "Added since, and in no recorded run: 1.",
+    ]
+    assert named_mutants.summary(record | {"reruns": {}}, names).splitlines()[1:] == [
+        "Missed in their last run: `gate-open`."
     ]
