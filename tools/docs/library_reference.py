@@ -244,14 +244,15 @@ def entry(module: str, name: str, owners: Owners) -> Iterator[str]:
         return
     found = members(value)
     signature, twin = constructor(name, value, found), blocking_twin(name)
-    if signature and not twin:
+    arguments = found["__init__"][1] if signature and "__init__" in found else ""
+    owner = twin or (owners.setdefault(found["__init__"], name) if arguments else name)
+    if signature and owner == name:
         yield f"```text\n{signature}\n```"
     yield prose(text)
-    if twin:
-        yield f"It has the parameters of {link(twin)}."
-    elif signature and "__init__" in found and (arguments := found["__init__"][1]):
-        owner = owners.setdefault(found["__init__"], name)
-        yield prose(arguments) if owner == name else f"It takes the same arguments as {link(owner)}."
+    if owner != name:
+        yield f"It has the parameters of {link(owner)}."
+    elif arguments:
+        yield prose(arguments)
     for base in (each.__name__ for each in public_bases(value) if each is not Exception):
         yield f"Extends {link(base)}." if base in blocks.__all__ else f"Extends `{base}`."
     fields = signature if signature and "__init__" not in found else ""

@@ -79,7 +79,7 @@ def rows(options: type[msgspec.Struct], tuning: list[str]) -> list[str]:
         listed = ", ".join(f"`{name}={defaults[name]}`" for name in tuning)
         found += [
             "",
-            f"{source} describes the options that pace internal work. Their defaults are {listed}.",
+            f"{source} describes the tuning options {listed}.",
         ]
     return found
 

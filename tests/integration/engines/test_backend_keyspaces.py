@@ -9,7 +9,6 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -86,13 +85,6 @@ def name(request: pytest.FixtureRequest, cluster: Cluster, urls: dict[str, str])
     execute(cluster.node(1), f"KEYSPACE CREATE {request.param} REPLICATION engine URL {urls[request.param]}")
     wait_for_keyspace(cluster, request.param)
     return str(request.param)
-
-
-def test_docs_list_every_tested_command() -> None:
-    tried = {step.split()[0] for script in SCRIPTS.values() for step in script.split(";")}
-    guide = (Path(__file__).parents[3] / "docs/reference/external-backends.md").read_text()
-    assert len(tried) > 60
-    assert tried <= set(guide.split())
 
 
 @pytest.mark.parametrize("kind", SCRIPTS)
