@@ -10,10 +10,13 @@ from comity.ops.processes import ServerProcess
 SHIPPED = Path(__file__).parents[1] / "deploy" / "haproxy.cfg"
 
 
-def haproxy(directory: Path, port: int, nodes: Sequence[tuple[str, str]], ca_file: str) -> ServerProcess:
+def haproxy(
+    directory: Path, port: int, nodes: Sequence[tuple[str, str]], ca_file: str, *, spread: bool = False
+) -> ServerProcess:
     """Return an HAProxy that has not been started. It takes clients without TLS on `port` of 127.0.0.1.
 
-    `nodes` has the Redis address and the admin address of each of three secure nodes.
+    `nodes` has the Redis address and the admin address of each of three secure nodes. With `spread`, it
+    prefers the first to the leader.
     """
     changes = {
         "127.0.0.1:6379": f"127.0.0.1:{port}",
@@ -21,6 +24,7 @@ def haproxy(directory: Path, port: int, nodes: Sequence[tuple[str, str]], ca_fil
         "/etc/haproxy/comity-ca.crl": str(Path(ca_file).with_name("revoked.crl")),
         "user haproxy": "",
         "group haproxy": "",
+        "setenv SPREAD no": f"setenv SPREAD {'yes' if spread else 'no'}",
     }
     for name, (redis, admin) in zip(("${NODE1}", "${NODE2}", "${NODE3}"), nodes, strict=True):
         changes |= {f"{name}:6379": redis, f"{name}:6579": admin}

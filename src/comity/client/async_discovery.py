@@ -38,11 +38,11 @@ _TICKS = 20
 class _TcpProbe(adapter.AsyncConnection):
     _silent_ticks = 0
 
-    async def send(self, command: str) -> None:
+    async def send(self, *command: str | bytes) -> None:
         if self.writer is not None and self.writer.is_closing():
             self.drop()
         try:
-            await self.send_command(command)
+            await self.send_command(*command)
         except BaseException:
             self.drop()  # After a credential provider's error, redis-py 5 stays connected without a login.
             raise

@@ -25,6 +25,8 @@ MODAL_COMMANDS = frozenset({"MULTI", "ASKING", "CLIENT"})
 MODAL_SUBCOMMANDS = frozenset({"CACHING", "REPLY"})
 SCRIPT_COMMANDS = frozenset({"EVAL", "EVALSHA", "FCALL"})
 """Commands that may write and then fail with any error."""
+CURSOR_COMMANDS = frozenset({"FT.AGGREGATE", "FT.CURSOR"})
+"""Commands that may leave a cursor on their node."""
 
 CommandArgs = tuple[Any, ...]
 
@@ -52,6 +54,8 @@ class CommandInfo(NamedTuple):
     """Whether the command is one of `SCRIPT_COMMANDS`."""
     may_be_modal: bool = False
     """Whether the command is one of `MODAL_COMMANDS`."""
+    may_leave_cursor: bool = False
+    """Whether the command is one of `CURSOR_COMMANDS`."""
 
 
 UNKNOWN_COMMAND = CommandInfo()
@@ -99,6 +103,7 @@ class CommandRouter:
             info = self._info_by_name.get(name, UNKNOWN_COMMAND)
             self._info_by_name[name] = info._replace(may_be_modal=True)
         self._info_by_name |= dict.fromkeys(SCRIPT_COMMANDS, CommandInfo(runs_script=True))
+        self._info_by_name |= dict.fromkeys(CURSOR_COMMANDS, CommandInfo(may_leave_cursor=True))
 
     def load_command_table(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load each command's flags and key positions from the server's reply to COMMAND."""
@@ -120,6 +125,7 @@ class CommandRouter:
                 opens_transaction=title in TRANSACTION_OPENERS,
                 runs_script=title in SCRIPT_COMMANDS,
                 may_be_modal=title in MODAL_COMMANDS,
+                may_leave_cursor=title in CURSOR_COMMANDS,
             )
         self.table_loaded = True
 
@@ -134,6 +140,8 @@ class CommandRouter:
             args = (*title.split(), *args[1:])  # redis-py gives a sub-command in the first word.
             facts = self._info_by_name.get(title.partition(" ")[0].upper(), UNKNOWN_COMMAND)
         members = self.members
+        if facts.may_leave_cursor and members.spreading is not None:
+            members.spreading.note_cursor()
         keys = [bytes(self._encode(key)) for key in args[facts.keys]]
         if not keys:
             return Request(args, facts, keys, members.default, None, raw)
@@ -144,7 +152,11 @@ class CommandRouter:
         return Request(args, facts, keys, keyspace, group, raw)
 
     def choose_node(self, request: Request) -> Member:
-        """Return the node to try first: the leader, unless any replica can serve the read by itself."""
+        """Return the node to try first: the leader, unless any replica can serve the read by itself, or the
+        client keeps to one node.
+        """
+        if self.members.spreading is not None:
+            return self.members.choose()
         keyspace, key = request.keyspace, request.keys[0] if request.keys else b""
         group = keyspace.shards.group_of(key) if request.group is None else request.group
         led = keyspace.logged and (self.level or keyspace.level) == LINEARIZABLE

@@ -10,13 +10,14 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Protocol
 
 import redis
 from redis.exceptions import NoPermissionError
 
 from comity.client.commands import CommandRouter
-from comity.client.errors import reply_code
+from comity.client.errors import TRANSIENT_ERRORS, reply_code
 from comity.client.server_check import server_check_in
 from comity.client.topology import ClusterTopology, Member
 from comity.pooling.blocking import run_blocking
@@ -38,7 +39,7 @@ COMITY.ROUTES describes only the selected database.
 class Probe(Protocol):
     """The refresher's own connection to a node, which connects on first use."""
 
-    async def send(self, command: str) -> None:
+    async def send(self, *command: str | bytes) -> None:
         """Send a command, after connecting and logging in if necessary."""
 
     async def receive(self) -> Any:
@@ -72,6 +73,8 @@ class TopologyRefresher(ABC):
             name: like[name] for name in like if name in LOGIN_OPTIONS or name.startswith("ssl_")
         } | {"redis_connect_func": server_check_in(like)}
         self._polls_latency = loads
+        self._denied_key: bytes | None = None
+        """The last key that the user was not allowed to probe. Each attempt would be logged as a denial."""
 
     @abstractmethod
     def start(self) -> None:
@@ -117,6 +120,8 @@ class TopologyRefresher(ABC):
                 members.change_hints_handled = hints
                 self._refreshed = True
         self._refreshed = True
+        if members.spreading is not None:
+            await members.spreading.find_lag(partial(self._keeps_up, members.spreading.probe_key, probes))
         known = members.all_nodes()
         for gone in [member for member in probes if member not in known]:
             probes.pop(gone).drop()
@@ -136,11 +141,29 @@ class TopologyRefresher(ABC):
         kind: Any = redis.SSLConnection if self._secure else redis.Connection
         return kind(host=member.host, port=member.port, protocol=2, **times, **self._options)
 
-    async def _fetch_routes(self, member: Member, probes: dict[Member, Probe]) -> tuple[Any, Any] | None:
-        """Return the nodes and keyspaces as this node sees them, or None if it does not respond."""
+    def _probe_of(self, member: Member, probes: dict[Member, Probe]) -> Probe:
         if member not in probes:
             probes[member] = self._new_probe(member)
-        probe, member.suspected = probes[member], False
+        return probes[member]
+
+    async def _keeps_up(self, key: bytes, probes: dict[Member, Probe], member: Member) -> bool:
+        """Return whether a node answers a read of `key` in time, or the user may not ask."""
+        if key == self._denied_key:
+            return True
+        probe = self._probe_of(member, probes)
+        try:
+            await probe.send("EXISTS", key)
+            await probe.receive()
+        except NoPermissionError:
+            self._denied_key = key
+        except (redis.RedisError, OSError) as error:
+            probe.drop()
+            return reply_code(error) not in (None, *TRANSIENT_ERRORS)
+        return True
+
+    async def _fetch_routes(self, member: Member, probes: dict[Member, Probe]) -> tuple[Any, Any] | None:
+        """Return the nodes and keyspaces as this node sees them, or None if it does not respond."""
+        probe, member.suspected = self._probe_of(member, probes), False
         try:
             routes = await _query(probe, "COMITY.ROUTES")
             if not self.commands.table_loaded:
@@ -184,8 +207,8 @@ class _BlockingProbe:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    async def send(self, command: str) -> None:
-        self._connection.send_command(command)
+    async def send(self, *command: str | bytes) -> None:
+        self._connection.send_command(*command)
 
     async def receive(self) -> Any:
         return self._connection.read_response()

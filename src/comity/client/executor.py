@@ -76,7 +76,7 @@ class CommandExecutor:
         seeds = list(map(parse_address, options.nodes)) or [(given["host"], int(given["port"]))]
         self.options, self.session = options, session
         self._database = given.get("db") or 0
-        self.members = members = ClusterTopology(seeds, options.balancer, options.zone)
+        self.members = members = ClusterTopology(seeds, options.balancer, options.zone, options.spread_by)
         """The client's routing table of nodes, keyspaces and leaders."""
         self.commands = CommandRouter(members, options.level, encoder.encode)
         """The router that finds a command's keys and its node."""
@@ -180,6 +180,8 @@ class CommandExecutor:
         """Execute a command on a dedicated connection, and track whether a WATCH or MULTI is open on it."""
         name = str_if_bytes(request.args[0]).upper()
         tied = connection.in_multi or connection.watching
+        if self.members.spreading and not tied and (own := self.members.choose()) is not connection.member:
+            connection.switch_to(own)
         try:
             (reply,) = await self.execute(Call((request,), pinned=tied), connection, retry_state)
         except BaseException:
@@ -307,13 +309,13 @@ class CommandExecutor:
                     call.outcome_unknown = True
                     raise call.failure(error) from error
                 raise
-            members.suspect(connection.member)
+            members.suspect(connection.member, call.first_key)
             connection.switch_to(members.choose(but=connection.member))
             call.on_no_reply(error)
             return error
         refusal = call.on_replies(replies, connection.request_ids, members)
         if refusal is not None:
-            members.suspect(connection.member)
+            members.suspect(connection.member, call.first_key)
             if _needs_another_node(refusal):
                 connection.switch_to(members.choose(but=connection.member))
         return refusal

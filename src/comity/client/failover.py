@@ -135,7 +135,8 @@ class FailoverMixin:
 
     def select_address(self) -> None:
         """Choose the address for a new socket, and reset the state that belonged to the old one."""
-        if self.member.unavailable:
+        is_spread_subscriber = self.members.spreading is not None and self.current_call is None
+        if self.member.unavailable or is_spread_subscriber:
             self.switch_to(self.members.choose())
         self.host, self.port = self.member.host, self.member.port
         self.tokens_on_node = frozenset()
@@ -209,7 +210,7 @@ class FailoverMixin:
                 if call.sent and call.blocks and not self.member.unavailable:
                     retry_state.reset_deadline()
                     suspect_after_s = BLOCKED_SUSPECT_AFTER_S
-                self.members.suspect(self.member)
+                self.members.suspect(self.member, call.first_key)
                 leaves = (call.retryable or not call.sent) and self.members.should_fail_over(self.member)
                 if leaves or silence_s <= 0 or retry_state.remaining_s() <= 0:
                     raise

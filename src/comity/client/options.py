@@ -39,6 +39,8 @@ class Options:
     """The maximum number of replies in the near cache. Linearizable reads are never cached."""
     near_cache_bytes: int = 64 << 20
     """The memory limit of the near cache."""
+    spread_by: int | str | None = None
+    """The number or name of this machine, whose commands then all go to one node instead of the leaders."""
     retry: Any = None
     """redis-py's `Retry` object. Only its number of retries is used."""
     socket_timeout: float | None = None
@@ -54,6 +56,7 @@ class Options:
             found[name] = _parse_number(name, found[name])
         if found.get("level"):
             _check_level(found["level"])
+        found["spread_by"] = _parse_machine(found.get("spread_by"))
         return cls(**{**found, "nodes": _parse_nodes(found.get("nodes") or ())})
 
     def require_defaults(self) -> None:
@@ -76,6 +79,19 @@ def _parse_nodes(given: Any) -> tuple[str, ...]:
     if not all(isinstance(node, str) for node in nodes):
         raise ValueError(f"invalid nodes {nodes}; pass each address as a 'host:port' string")
     return tuple(node.strip() for node in nodes if node.strip())
+
+
+def _parse_machine(given: Any) -> int | str | None:
+    if isinstance(given, str):
+        if given.isdecimal():
+            return int(given)
+        if given.lower() not in ("true", "false", "yes", "no"):  # All machines would share that name.
+            return given or None
+    elif given is None or type(given) is int:
+        return given
+    raise ValueError(
+        f"invalid spread_by {given!r}; pass this machine's number or name, such as 2 or socket.gethostname()"
+    )
 
 
 def _check_level(level: Any) -> None:

@@ -13,7 +13,7 @@ from comity.pooling.waiters import Waiter
 
 MIN_CONNECTION_AGE_S = 1.0
 """The age that a connection must reach before a full pool reconnects it to another node. Until then it is
-used as it is, since any node can forward a command.
+used as it is, since any node can forward a command. A client that keeps to one node does not wait.
 """
 
 
@@ -71,7 +71,7 @@ class Pool(FairPool[FailoverMixin, Member]):
         if (
             connection.member is not member
             and moves
-            and time.monotonic() > connection.opened_s + MIN_CONNECTION_AGE_S
+            and (self.members.spreading or time.monotonic() > connection.opened_s + MIN_CONNECTION_AGE_S)
         ):
             connection.switch_to(member)
         return connection

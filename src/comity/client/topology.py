@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from redis.utils import str_if_bytes
 
+from comity.client.spreading import Spreading
 from comity.parsing.addresses import WILDCARD_HOSTS, host_error, join_address
 from comity.parsing.urls import reject_bare_number
 from comity.placement import WHOLE, Shards
@@ -38,6 +39,8 @@ class Member:
     """Whether the cluster reports the node as down."""
     unreachable: bool = False
     """Whether the node failed to respond to this client, and has not answered a probe since."""
+    lagging: bool = False
+    """Whether the node is too far behind to serve reads. Only a client with `spread_by` finds that out."""
     suspected: bool = False
     """Whether a call had a problem with the node, so that the refresher should probe it."""
     in_flight: int = 0
@@ -63,7 +66,7 @@ class Member:
     @property
     def unavailable(self) -> bool:
         """Whether requests should avoid this node."""
-        return self.down or self.unreachable
+        return self.down or self.unreachable or self.lagging
 
     def record_latency(self, took_s: float) -> None:
         """Add a request's latency to the moving average."""
@@ -101,7 +104,9 @@ class ClusterTopology:
     database. The keyspace of a numbered database has the name `default` here.
     """
 
-    def __init__(self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str) -> None:
+    def __init__(
+        self, seeds: Iterable[tuple[str, int]], balancer: str, zone: str, spread_by: int | str | None = None
+    ) -> None:
         if balancer not in BALANCERS:
             raise ValueError(f"unknown balancer {balancer!r}; use one of: {', '.join(BALANCERS)}")
         self.zone = zone
@@ -129,6 +134,13 @@ class ClusterTopology:
         self.refresh_requested = threading.Event()
         """Set to request an early topology refresh."""
         self._balancer_lock = threading.RLock()
+        self.spreading = None if spread_by is None else Spreading(spread_by, zone)
+        """Chooses the node for every command, if the client keeps to one."""
+        self._rank_nodes()
+
+    def _rank_nodes(self) -> None:
+        if self.spreading is not None:
+            self.spreading.rank(self.member_by_address.values(), self.seeds)
 
     def update(self, nodes: Sequence[Any], keyspaces: Sequence[Any]) -> None:
         """Replace the routing table with the nodes and keyspaces from a COMITY.ROUTES reply."""
@@ -167,6 +179,7 @@ class ClusterTopology:
         self.levels = {keyspace.level for keyspace in found.values()}
         self.all_log_replicated = all(keyspace.logged for keyspace in found.values())
         self.layout_version += changed
+        self._rank_nodes()
 
     def keyspace_of(self, key: bytes) -> Keyspace:
         """Return the keyspace that the key's prefix before the first colon names, or else `default`."""
@@ -180,9 +193,11 @@ class ClusterTopology:
         member.unreachable = True
         self.refresh_requested.set()
 
-    def suspect(self, member: Member) -> None:
-        """Ask the refresher to check whether a node is up and can reach a majority."""
+    def suspect(self, member: Member, key: bytes | None = None) -> None:
+        """Ask the refresher to check whether a node is up and can reach a majority, after a call on `key`."""
         member.suspected = True
+        if self.spreading is not None:
+            self.spreading.suspect(member, key)
         self.refresh_requested.set()
 
     def mark_outdated(self) -> None:
@@ -210,6 +225,8 @@ class ClusterTopology:
 
         The node `but` is chosen only if no other is available.
         """
+        if self.spreading is not None and (own := self.spreading.choose(but)):
+            return own
         for some in (among, self.member_by_address.values(), self.seeds):
             if there := [member for member in some if member is not but and not member.unavailable]:
                 break
