@@ -5,6 +5,7 @@ import zlib
 from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
+from comity.formats.versions import SUPPORTED
 from comity.store.search import results
 from comity.store.search.activation import configure_command
 from comity.store.search.create_syntax import parse_definition
@@ -20,9 +21,9 @@ def search_words(query, options="", *more):
 
 
 class Shards:
-    def __init__(self, schema, count=1, limits=None):
+    def __init__(self, schema, count=1, limits=None, cluster_format=SUPPORTED.newest):
         self.definition = parse_definition(1, words(f"FT.CREATE idx {schema}"))
-        self.replicas = [Replica(Log(), limits=limits) for _ in range(count)]
+        self.replicas = [Replica(Log(format=cluster_format), limits=limits) for _ in range(count)]
         self.machine = self.replicas[0].machine
         for replica in self.replicas:
             replica.run(configure_command(1, [self.definition]))

@@ -137,8 +137,12 @@ class LoggedSettings[Settings: Versioned](abc.ABC):
         """Yield the groups whose local replicas lack their settings."""
         for number, replica in list(self.router.replicas.items()):
             if isinstance(replica, LogReplicaBase) and self.router.serving_handle(number) is replica:
-                version, is_on = self._stored(replica)
+                _, is_on = self._stored(replica)
                 if is_on and number not in self._wanted:  # It was turned off before this node started.
                     self._wanted[number] = self._off(self.metadata.version)
-                if number in self._wanted and version < self._wanted[number].version:
+                if number in self._wanted and self._is_outdated(replica, self._wanted[number].version):
                     yield number
+
+    def _is_outdated(self, replica: LogReplicaBase, version: int) -> bool:
+        """Return whether a replica needs the settings of this version."""
+        return self._stored(replica)[0] < version

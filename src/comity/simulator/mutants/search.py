@@ -16,7 +16,6 @@ from comity.store.machine.indexer import Indexer
 from comity.store.search.query import Search
 from comity.store.search.upkeep import Upkeep
 from comity.store.state.index_definition import Definition
-from comity.store.state.shard_index import Indexed
 
 _end_command = Indexer.end_command
 _ask = Runner._ask  # noqa: SLF001
@@ -46,9 +45,9 @@ def needs_no_totals(definition: Definition, search: Search) -> bool:
     return False
 
 
-def only_add_lengths(self: Upkeep, indexed: Indexed, sign: int) -> set[bytes]:
+def only_add_lengths(self: Upkeep, _removed: int, added: int) -> None:
     """Keep the length of a removed document in the total."""
-    return _count_words(self, indexed, max(sign, 0))
+    _count_words(self, 0, added)
 
 
 def look_ahead(self: Aggregation) -> bool:

@@ -88,6 +88,8 @@ def _entries(tree: Tree) -> list[tuple[bytes, object]]:
 def _rebuilt(index: ShardIndex, cells: dict[bytes, Cell]) -> ShardIndex:
     rows = Rows(MemoryEngine(), b"", cache_bytes=0)
     upkeep = Upkeep(ShardIndex.empty(index.definition, rows, is_complete=True), _reraise)
+    if index.words is not None:
+        upkeep.index.add_words(unmoved_from=index.unmoved_from)
     for key, cell in cells.items():
         upkeep.update(key, cell, None)
     upkeep.finish()

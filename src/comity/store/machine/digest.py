@@ -53,7 +53,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
         state.update(encode(context.search_indexes.deferred))
     for _, index in sorted(context.search_indexes.items()):
         definition = index.definition.stored_form()
-        state.update(encode((definition, index.next_position, [len(tree) for tree in index.trees])))
+        state.update(encode((definition, *index.progress_form(), [len(tree) for tree in index.trees])))
         for tree in index.trees:
             for leaf in tree.spans():
                 for entry in zip_longest(*leaf):

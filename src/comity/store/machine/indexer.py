@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
+from comity.formats.versions import WITH_POSTINGS
 from comity.store.bulk.blocks import LOAD
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
@@ -23,7 +24,7 @@ from comity.store.old_formats import (
     WITH_SEARCH,
     WITH_UNINDEXED_HIDDEN_KEYS,
 )
-from comity.store.search.replica import CONFIGURE, TooMuchWork, Upkeep
+from comity.store.search.replica import CONFIGURE, TooMuchWork, Upkeep, text_weights
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay, ReportedCommands
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
@@ -64,8 +65,8 @@ class Indexer(Relay):
         "_next_set",
         "_spent_visits",
         "_touched",
+        "_unmoved",
         "_upkeeps",
-        "is_indexing",
     )
 
     def __init__(self, context: CommandContext, local: ChangeFeed, failed: FailureHandler) -> None:
@@ -97,8 +98,22 @@ class Indexer(Relay):
         """By number, for the indexes that the current entry has updated."""
         self._has_worn_out = any(map(_is_worn_out, indexes.values()))
         self._incomplete = [index for _, index in sorted(indexes.items()) if not index.is_complete]
-        self.is_indexing = bool(self._incomplete)
-        """Whether existing keys have yet to be indexed, for which the group needs log entries."""
+        self._unmoved = [
+            index
+            for _, index in sorted(indexes.items())
+            if index.unmoved_from is not None and text_weights(index.definition)
+        ]
+        """The indexes that have words without postings, or would give a new word none."""
+
+    @property
+    def is_indexing(self) -> bool:
+        """Whether existing keys have yet to be indexed or moved, for which the group needs log entries."""
+        return bool(self._incomplete) or (bool(self._unmoved) and self._unmoved[0].words is not None)
+
+    @property
+    def awaits_postings(self) -> bool:
+        """Whether the first log entry of format 17 will begin to move the words of an index."""
+        return bool(self._unmoved) and self._unmoved[0].words is None
 
     def _on_failure(self, error: Exception) -> None:
         self._failed([CONFIGURE], error)
@@ -205,10 +220,8 @@ class Indexer(Relay):
         work, unrelated, spare_visits = 0, len(indexes), inline_visits(self._context) - spent_visits
         for number in self._context.search_indexes.numbers_for(key):
             if number in indexes:
-                if number not in self._upkeeps:
-                    self._upkeeps[number] = Upkeep(indexes[number], self._on_failure, self._is_hidden)
                 try:
-                    work += self._upkeeps[number].update(key, cell, before, spare_visits - work)
+                    work += self._upkeep(indexes[number]).update(key, cell, before, spare_visits - work)
                 except TooMuchWork:
                     self._context.search_indexes.defer(key, number)
                     return work + STEP_VISITS  # A scan must not defer more than the next entry can index.
@@ -244,8 +257,13 @@ class Indexer(Relay):
             self._finish_upkeeps()
             self._replace_indexes(*self._next_set)
             self._next_set, step_visits = None, STEP_VISITS
-        if self.is_indexing and not context.search_indexes.is_overdue:
-            self._index_existing_keys(min(step_visits, STEP_VISITS) if command_count else STEP_VISITS)
+        step_visits = min(step_visits, STEP_VISITS) if command_count else STEP_VISITS
+        if self._unmoved and context.format >= WITH_POSTINGS:
+            self._add_trees_of_words()
+        if self._incomplete and not context.search_indexes.is_overdue:
+            self._index_existing_keys(step_visits)
+        elif self.is_indexing and not context.search_indexes.is_overdue:
+            self._move_words(step_visits)
         self._finish_upkeeps()
         # The node flushes by this count, and a short entry can change many rows.
         context.generated_bytes += max(0, self._dirtied_bytes + context.rows.dirty_bytes - dirty_bytes)
@@ -299,8 +317,30 @@ class Indexer(Relay):
         for index in advancing.values():
             index.next_position, index.is_unflushed = next_position, True
         self._incomplete = [index for index in self._incomplete if not index.is_complete]
-        self.is_indexing = bool(self._incomplete)
         context.scanned_count += work
+
+    def _add_trees_of_words(self) -> None:
+        for index in self._unmoved:
+            if index.words is None:
+                index.add_words(unmoved_from=b"" if len(index.documents) else None)
+                index.is_unflushed = True
+                self._context.rows.format = max(self._context.rows.format, WITH_POSTINGS)
+        self._unmoved = [index for index in self._unmoved if index.unmoved_from is not None]
+
+    def _move_words(self, max_visits: int) -> None:
+        """Give postings to some documents of the oldest index that lacks any. Searches work meanwhile."""
+        index = self._unmoved[0]
+        work, large_key = self._upkeep(index).move_words(max_visits)
+        if large_key is not None:
+            self._context.search_indexes.defer(large_key, index.definition.number)
+        if index.unmoved_from is None:
+            del self._unmoved[0]
+        self._context.scanned_count += work
+
+    def _upkeep(self, index: ShardIndex) -> Upkeep:
+        if (number := index.definition.number) not in self._upkeeps:
+            self._upkeeps[number] = Upkeep(index, self._on_failure, self._is_hidden)
+        return self._upkeeps[number]
 
 
 def _window_end(context: CommandContext, start: int, max_visits: int) -> int | None:

@@ -149,7 +149,7 @@ class StoredDigest:
                 yield key, record
                 continue
             index = ShardIndex.decode(record, self._rows)
-            yield key, index.definition.stored_form(), index.next_position
+            yield key, index.definition.stored_form(), *index.progress_form()
             for tree in index.trees:
                 yield from _entries(tree)
 

@@ -62,9 +62,13 @@ class Effort:
         """Add the work to that of the event loop's turn. Call this once, at the end."""
         self._ctx.add_finished_work(0, self.spent)
 
+    def keep(self, keys: int) -> None:
+        """Count the memory of keys that are only cached, and so do not count toward the limit on keys."""
+        self._ctx.hold(keys * HELD_BYTES_PER_ELEMENT)
+
     def hold(self, keys: int) -> None:
         """Count keys that are listed in memory."""
-        self._ctx.hold(keys * HELD_BYTES_PER_ELEMENT)
+        self.keep(keys)
         self._held += keys
         if self._held > self._max_held:
             raise LimitError(TOO_MANY_KEYS % self._max_held)

@@ -24,7 +24,7 @@ from comity.store.search.limits import (
     MAX_READ_VALUES,
 )
 from comity.store.search.sources import SOURCES, Source, TooMuchWork, source_of
-from comity.store.search.text.stems import DocumentStems, Stemmer, stem_of, unstemmed
+from comity.store.search.text.stems import DocumentStems, Stemmer, stems_of, unstemmed
 from comity.store.search.tokens import number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
@@ -213,7 +213,7 @@ def _score(selected: list[Any]) -> float | None:
 
 
 def extract(
-    definition: Definition, value: Value, now_ms: int, stemmer: Stemmer = stem_of
+    definition: Definition, value: Value, now_ms: int, stemmer: Stemmer = stems_of
 ) -> Extracted | None:
     """Read a value that an index covers. Return None if it cannot be indexed."""
     return extract_from(definition, source_of(definition, value, now_ms), stemmer)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, filterfalse, islice
-from typing import Protocol
+from typing import Any, Protocol
 
 from comity.store.search.effort import LOOKUP, Effort
 from comity.store.search.terms import span_from
@@ -22,6 +22,11 @@ MAX_UNDIVIDED_KEYS = 1 << 18
 PARTS = 64
 PART_SHIFT = 24
 """A part is chosen by the bits of a hash from this one on, because its dictionary uses the lower ones."""
+MAX_KEPT_ENTRIES = 1 << 19
+MIN_BISECTED_ENTRIES = 1024
+"""It is cheaper to read all of a shorter run than to find a part of it."""
+ENTRIES_PER_PROBE = 16
+"""Reading this many entries of a run takes about as long as finding one."""
 COMPARED_KEYS = 64
 """A complement compares ranges of this many keys directly, and halves longer ones."""
 
@@ -103,6 +108,8 @@ class Run(_Ordered):
     def __init__(self, tree: Tree, prefix: bytes, effort: Effort) -> None:
         self._tree, self._prefix, self._effort = tree, prefix, effort
         self._start, self._stop = positions_of(tree, prefix, effort)
+        self._kept: tuple[list[bytes], list[Any]] | None = None
+        """The keys and values, once `keep` has read them."""
 
     def __len__(self) -> int:
         return self._stop - self._start
@@ -114,11 +121,42 @@ class Run(_Ordered):
 
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield all keys, in order."""
-        return self.between(0, len(self))
+        return self.between(0, len(self)) if self._kept is None else in_chunks(self._kept[0])
+
+    def keep(self) -> None:
+        """Read the entries now and remember them, unless the search has read very many already."""
+        if self._kept is None and self._effort.spent + len(self) <= MAX_KEPT_ENTRIES:
+            self._effort.keep(len(self))
+            self._kept = self._read(0, len(self))
+
+    def _read(self, start: int, stop: int) -> tuple[list[bytes], list[Any]]:
+        self._effort.spend(stop - start)
+        keys: list[bytes] = []
+        values: list[Any] = []
+        skipped = len(self._prefix)
+        for entries, held in self._tree.spans(self._start + start, self._start + stop):
+            keys += [entry[skipped:] for entry in entries]
+            values += held
+        return keys, values
 
     def between(self, start: int, stop: int) -> Iterator[list[bytes]]:
         """Yield the keys at the positions [start, stop)."""
         return tails(self._tree, self._start + start, self._start + stop, len(self._prefix), self._effort)
+
+    def entries_near(self, keys: list[bytes]) -> tuple[list[bytes], list[Any]]:
+        """Return those of some sorted keys that the run has, possibly with others, and their values."""
+        tree, prefix, start, stop = self._tree, self._prefix, 0, len(self)
+        if stop > MIN_BISECTED_ENTRIES:
+            start, stop = self.rank(keys[0]), self.rank(keys[-1] + b"\0")
+        if stop - start > ENTRIES_PER_PROBE * len(keys):
+            self._effort.spend(LOOKUP * len(keys))
+            if not tree.has_values:
+                return [key for key in keys if prefix + key in tree], []
+            by_key = {key: value for key in keys if (value := tree.get(prefix + key)) is not None}
+            return list(by_key), list(by_key.values())
+        if self._kept is None:
+            return self._read(start, stop)
+        return self._kept[0][start:stop], self._kept[1][start:stop]
 
     def at(self, position: int) -> bytes:
         """Return the key at a position."""
@@ -242,6 +280,14 @@ def listed(keys: KeySet, effort: Effort) -> Listed:
     effort.hold(len(keys))
     effort.expect(len(keys))
     return Listed(keys_in(keys.chunks()))
+
+
+def in_order(keys: KeySet, effort: Effort) -> list[bytes]:
+    """Return the keys of a set, sorted."""
+    if not isinstance(keys, Listed):
+        effort.hold(len(keys))
+    found = [key for chunk in keys.chunks() for key in chunk]
+    return found if isinstance(keys, _Ordered) else large_sorted(found)
 
 
 def intersection(one: KeySet, other: KeySet, effort: Effort) -> Listed:

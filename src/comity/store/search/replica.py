@@ -7,6 +7,7 @@ import msgspec
 from comity.store.search import activation, deletion, shard_search, snapshots
 from comity.store.search.activation import CONFIGURE
 from comity.store.search.aggregation import shard_rows
+from comity.store.search.ranking.frequencies import text_weights
 from comity.store.search.sources import TooMuchWork
 from comity.store.search.text.snowball import stemmer_problem
 from comity.store.search.transaction_cost import indexing_visits
@@ -23,6 +24,7 @@ __all__ = [
     "indexing_visits",
     "snapshot_read_by",
     "stemmer_problem",
+    "text_weights",
 ]
 
 WRITES = (*activation.COMMANDS, *deletion.COMMANDS)

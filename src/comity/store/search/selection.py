@@ -8,6 +8,7 @@ the candidates' values. So the cost follows the most selective part, whatever th
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from comity.store.search import terms, vectors
 from comity.store.search.effort import LOOKUP, Effort
@@ -18,6 +19,7 @@ from comity.store.search.key_sets import (
     Run,
     collected,
     in_chunks,
+    in_order,
     intersection,
     keys_in,
     listed,
@@ -39,13 +41,15 @@ from comity.store.search.query import (
     Term,
     Within,
 )
+from comity.store.search.ranking.postings import may_be_in_a_row
 from comity.store.search.text.cost import TextCost
-from comity.store.search.text.expansions import keys_fitting
+from comity.store.search.text.expansions import entries_fitting, keys_fitting
 from comity.store.search.text.patterns import COMPLEX_PARTS
+from comity.store.search.text.stems import is_stem
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.types.large_sort import large_sorted
-from comity.store.values.tree import is_dense
+from comity.store.values.tree import Tree, is_dense
 
 VECTORS_PER_CANDIDATE = 8
 """A pass over this many vectors costs about as much as picking out one."""
@@ -67,8 +71,8 @@ class Selector:
         self.documents = Run(index.documents, b"", effort)
         self._costs: dict[int, tuple[Condition, int]] = {}
         """By identity, because hashing a condition visits all its parts. Holding it keeps the ID unique."""
-        self._runs: dict[bytes, Run] = {}
-        self._spans: dict[terms.Span, tuple[int, int]] = {}
+        self._runs: dict[tuple[Tree, bytes], Run] = {}
+        self._spans: dict[tuple[terms.Span, Tree], tuple[int, int]] = {}
         self._records: dict[bytes, Indexed] = {}
         self._all_distances: dict[Near, dict[bytes, float]] = {}
 
@@ -104,8 +108,9 @@ class Selector:
             case _:
                 if (run := self._run(condition)) is not None:
                     return len(run)
-                start, stop = self.positions(terms.span_of(condition))
-                return stop - start
+                span = terms.span_of(condition)
+                spans = (self.positions(span, tree) for tree in self.trees_of(condition))
+                return sum(stop - start for start, stop in spans)
 
     def _run(self, condition: Condition) -> Run | None:
         """Return the matches of a condition whose entries are in key order."""
@@ -118,16 +123,40 @@ class Selector:
                 prefix = terms.missing_prefix(field)
             case _:
                 return None
-        if prefix not in self._runs:
-            self._runs[prefix] = Run(self.index.terms, prefix, self.effort)
-        return self._runs[prefix]
+        trees = self.trees_of(condition)
+        return self.run_in(trees[0], prefix) if len(trees) == 1 else None
 
-    def positions(self, span: terms.Span) -> tuple[int, int]:
-        """Return the positions [start, stop) of a span of terms."""
-        if span not in self._spans:
+    def run_in(self, tree: Tree, prefix: bytes) -> Run:
+        """Return the keys that follow a prefix in one of the `trees_of` a condition."""
+        if (tree, prefix) not in self._runs:
+            self._runs[tree, prefix] = Run(tree, prefix, self.effort)
+        return self._runs[tree, prefix]
+
+    def trees_of(self, condition: Term | Range | Missing) -> tuple[Tree, ...]:
+        """Return the trees that have the entries of a condition. While words move, there are two."""
+        index = self.index
+        is_word = isinstance(condition, Term) and index.definition.fields[condition.field].kind == "TEXT"
+        if index.words is None or not is_word:
+            return (index.terms,)
+        return (index.words,) if index.unmoved_from is None else (index.words, index.terms)
+
+    def positions(self, span: terms.Span, tree: Tree | None = None) -> tuple[int, int]:
+        """Return the positions [start, stop) of a span in a tree, by default that of terms."""
+        tree = self.index.terms if tree is None else tree
+        if (span, tree) not in self._spans:
             self.effort.spend(2 * LOOKUP)
-            self._spans[span] = self.index.terms.rank(span[0]), self.index.terms.rank(span[1])
-        return self._spans[span]
+            self._spans[span, tree] = tree.rank(span[0]), tree.rank(span[1])
+        return self._spans[span, tree]
+
+    def texts(self, term: Term) -> Iterator[bytes]:
+        """Yield the word or tag of a term, or the indexed ones that fit its pattern, some repeatedly."""
+        if term.pattern.part == "whole":
+            yield term.pattern.text
+            return
+        for tree in self.trees_of(term):
+            start, stop = self.positions(terms.span_of(term), tree)
+            for text, _ in entries_fitting(term, tree, start, stop, self.effort, wants_all=False):
+                yield text
 
     # -- evaluation
 
@@ -138,13 +167,14 @@ class Selector:
                 return self.documents
             case And(parts):
                 cheapest, *others = sorted(parts, key=self._cost)
-                return self.narrow(self.select(cheapest), And(tuple(others)))
+                is_read = others and not all(isinstance(each, Not) for each in others)
+                return self.narrow((self._read if is_read else self.select)(cheapest), And(tuple(others)))
             case Or(parts):
                 return self._union(parts)
             case Not(part):
                 return without(self.documents, self.select(part), self.effort)
             case Phrase() | Proximity():
-                return self._tested(self.select(_words_of(condition)), condition)
+                return self._spaced(self.select(_words_of(condition)), condition)
             case Within():
                 self.effort.expect(self._cost(condition))
                 cells = map(self.positions, circles.spans_around(condition))
@@ -154,14 +184,23 @@ class Selector:
             case Near():
                 return collected(in_chunks(self.distances(condition, self.documents)), self.effort)
             case _:
-                run = self._run(condition)
-                return collected(self._keys_of_terms(condition), self.effort) if run is None else run
+                if (run := self._run(condition)) is not None:
+                    return run
+                chunks = (self._keys_of_terms(condition, tree) for tree in self.trees_of(condition))
+                return collected(chain.from_iterable(chunks), self.effort)
 
     def _union(self, parts: tuple[Condition, ...]) -> KeySet:
         if len(possible := [part for part in parts if self._cost(part) or _has_near(part)]) == 1:
             return self.select(possible[0])
         self.effort.expect(sum(map(self._cost, possible)))
-        return collected((chunk for part in possible for chunk in self.select(part).chunks()), self.effort)
+        return collected((chunk for part in possible for chunk in self._read(part).chunks()), self.effort)
+
+    def _read(self, condition: Condition) -> KeySet:
+        """Like `select`, for a caller that reads all matches. Phrases and ranking need a word's again."""
+        found = self.select(condition)
+        if isinstance(found, Run) and isinstance(condition, Term):
+            found.keep()
+        return found
 
     def narrow(self, keys: KeySet, condition: Condition) -> KeySet:
         """Return those of some documents that match a `simplified` condition."""
@@ -175,16 +214,32 @@ class Selector:
             case Not(part):
                 return without(keys, self.narrow(keys, part), self.effort)
             case Phrase() | Proximity():
-                return self._tested(self.narrow(keys, _words_of(condition)), condition)
+                return self._spaced(self.narrow(keys, _words_of(condition)), condition)
             case Near():
                 return collected(in_chunks(self.distances(condition, keys)), self.effort)
             case Or(parts) if _has_near(condition):
                 found = (chunk for part in parts for chunk in self.narrow(keys, part).chunks())
                 return collected(found, self.effort)
             case _ if self._cost(condition) <= LOOKUP * len(keys):
-                return intersection(keys, self.select(condition), self.effort)
+                return intersection(keys, self._read(condition), self.effort)
             case _:
                 return self._tested(keys, condition)
+
+    def _spaced(self, keys: KeySet, phrase: Phrase | Proximity) -> Listed:
+        """Return the documents that match, of some that have the words. Postings rule out most others."""
+        words, row = self.index.words, _row_of(phrase)
+        if words is None or self.index.unmoved_from is not None or not row or not keys:
+            return self._tested(keys, phrase)
+        possible = Listed()
+        for chunk in in_chunks(in_order(keys, self.effort)):
+            postings: list[dict[bytes, int]] = [{} for _ in row]
+            for by_key, same_word in zip(postings, row, strict=True):
+                for term in same_word:
+                    run = self.run_in(words, terms.text_prefix(term.field, term.pattern.text))
+                    by_key.update(zip(*run.entries_near(chunk), strict=True))
+            self.effort.spend(len(chunk) * len(row))
+            possible.update([key for key in chunk if may_be_in_a_row([each[key] for each in postings])])
+        return self._tested(possible, phrase)
 
     def _tested(self, keys: KeySet, condition: Condition) -> Listed:
         """Return the documents whose values match a condition without `Near`."""
@@ -201,10 +256,10 @@ class Selector:
                 found.update((key,))
         return found
 
-    def _keys_of_terms(self, condition: Term | Range | Missing) -> Iterator[list[bytes]]:
-        """Yield the keys in the entries of all terms that match."""
-        tree, effort = self.index.terms, self.effort
-        start, stop = self.positions(terms.span_of(condition))
+    def _keys_of_terms(self, condition: Term | Range | Missing, tree: Tree) -> Iterator[list[bytes]]:
+        """Yield the keys in a tree's entries for all terms that match."""
+        effort = self.effort
+        start, stop = self.positions(terms.span_of(condition), tree)
         if not isinstance(condition, Term):
             effort.expect(stop - start)
             yield from tails(tree, start, stop, terms.NUMBER_PREFIX_BYTES, effort)
@@ -288,6 +343,16 @@ def _words_of(phrase: Phrase | Proximity) -> Condition:
     if isinstance(phrase, Proximity):
         return phrase.unspaced
     return And(tuple(Term(phrase.field, Pattern(word)) for word in phrase.words))
+
+
+def _row_of(phrase: Phrase | Proximity) -> list[tuple[Term, ...]]:
+    """Return the terms of each word, if a match must have the words at consecutive positions."""
+    if isinstance(phrase, Phrase):
+        return [(Term(phrase.field, Pattern(word)),) for word in phrase.words]
+    words = {part.terms[0].pattern.text for part in phrase.parts if part.kind == "word"}
+    # One position can stand for a word that is repeated, or for a word and its stem.
+    is_row = phrase.spacing == (0, True) and len(words) == len(phrase.parts) and not any(map(is_stem, words))
+    return [part.terms for part in phrase.parts] if is_row else []
 
 
 def leaves_of(condition: Condition) -> Iterator[Condition]:

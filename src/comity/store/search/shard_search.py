@@ -186,7 +186,7 @@ def count(ctx: CommandContext, args: list[bytes]) -> bytes:
     counts = Counts(
         State.READY if index.is_complete and not ctx.search_indexes.deferred else State.INDEXING,
         len(visible.matching(EVERYTHING)),
-        len(index.terms) - (ranking_stop - ranking_start),
+        len(index.terms) + len(index.words or ()) - (ranking_stop - ranking_start),
         len(failed) - sum(stop - start for start, stop in skipped),
         next((key for key in examples if visible.value(key) is not None), None),
         index.progress,

@@ -1,4 +1,4 @@
-"""The entries of `ShardIndex.terms`. Each is a prefix followed by the key of a document:
+"""The entries of `ShardIndex.terms` and `words`. Each is a prefix followed by the key of a document:
 
 field u16 | escaped tag or word | 00 00 | key      once for each distinct tag or word of the field
 field u16 | number, 8 bytes | key                  once for each distinct number or geohash
@@ -13,6 +13,7 @@ one term by key. A span is the range [low, high) of the entries that something s
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from struct import Struct
 
 from comity.store.search.query import Missing, Pattern, Range, Term
@@ -48,6 +49,12 @@ def text_prefix(field: int, text: bytes) -> bytes:
     return _pack_field(field) + text.replace(b"\0", b"\0\1") + _END_OF_TEXT
 
 
+def word_prefixes(field: int, words: Iterable[bytes]) -> list[bytes]:
+    """Return the `text_prefix` of each word of a document. These have no byte 00."""
+    start = _pack_field(field)
+    return [start + word + _END_OF_TEXT for word in words]
+
+
 def repeat_prefix(field: int, word: bytes) -> bytes:
     """Return the prefix of the entries that keep a document from counting twice for a word."""
     return text_prefix(_REPEAT_FLAG + field, word)
@@ -69,14 +76,16 @@ def time_prefix(listing: bytes, time_ms: int) -> bytes:
     return listing + time_ms.to_bytes(8, "big")
 
 
-def prefixes_of(definition: Definition, indexed: Indexed) -> set[bytes]:
-    """Return the prefixes of all entries of a document. One that has failed has no values."""
+def prefixes_of(definition: Definition, indexed: Indexed, skipped: Container[int] = ()) -> set[bytes]:
+    """Return the prefixes of a document's entries, except for the words of the `skipped` fields. A document
+    that has failed has no values.
+    """
     found = set()
     for at, (field, value) in enumerate(zip(definition.fields, indexed.values, strict=False)):
         if value is None:
             if field.indexes_missing:
                 found.add(missing_prefix(at))
-        elif not field.is_searchable:
+        elif not field.is_searchable or at in skipped:
             continue
         elif field.kind == "TAG":
             for tag in value:
@@ -85,7 +94,7 @@ def prefixes_of(definition: Definition, indexed: Indexed) -> set[bytes]:
             for number in value:
                 found.add(number_prefix(at, number))
         elif field.kind == "TEXT":
-            found.update([text_prefix(at, word) for word in set().union(*value)])
+            found.update(word_prefixes(at, set().union(*value)))
     if indexed.expires_ms and indexed.values:
         found.add(time_prefix(EXPIRY, indexed.expires_ms))
     if indexed.first_field_expiry_ms:

@@ -9,11 +9,13 @@ steps of background indexing end, so the constants here are part of the cluster 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import chain, compress
 from math import inf
-from typing import NamedTuple
+from operator import not_
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -26,6 +28,7 @@ from comity.store.search.limits import (
     MAX_TERM_BYTES,
 )
 from comity.store.search.ranking.frequencies import frequencies_of, text_weights
+from comity.store.search.ranking.postings import postings_of
 from comity.store.search.sources import Source, TooMuchWork, source_of
 from comity.store.search.terms import prefixes_of, split_text
 from comity.store.search.text.stems import stem_of, stems_in
@@ -50,13 +53,29 @@ MAX_PENDING_TERMS = 20_000
 """More changed entries than this are written before the end of the log entry, to bound their memory."""
 WINDOW_TERMS = 32
 """Changed entries are written in windows of this many, each as a batch if its entries are close together."""
+WINDOW_WORDS = 1024
+"""The changed entries of `ShardIndex.words` that are written at a time."""
 LARGE_VALUE_BYTES = 16 << 10
 BYTES_PER_ELEMENT = 16
 """Indexing a larger value is announced as work on this many times fewer elements; see `Rows.on_progress`."""
 OLD_BYTES_PER_VISIT, JSON_BYTES_PER_VISIT = 2, 8
 """What a document's old record and its JSON text are assumed to cost, before they have been read."""
 
-_NO_PREFIXES: frozenset[bytes] = frozenset()
+MAX_MOVED_RECORD_BYTES = 32 << 10
+"""A document with a longer record is deferred, instead of having its words moved within a log entry."""
+
+
+class _Entries(NamedTuple):
+    """The prefixes of one document's entries. Indexes share them, so they must not be changed."""
+
+    terms: set[bytes]
+    ranking: set[bytes]
+    """Those in `ShardIndex.terms` that exist only for ranking."""
+    words: dict[bytes, int]
+    length: int
+
+
+_NO_ENTRIES = _Entries(set(), set(), {}, 0)
 
 
 class _Reading(NamedTuple):
@@ -75,8 +94,8 @@ class SharedAnalysis:
     def __init__(self) -> None:
         self.stems: dict[bytes, bytes] = {}
         self.reading: _Reading | None = None
-        self.prefixes: dict[bytes, frozenset[bytes]] = {}
-        """By record, like `reading` only for indexes with the latest schema."""
+        self.entries: dict[tuple[bytes, bool], _Entries] = {}
+        """By record and `ShardIndex.has_moved`, like `reading` only for indexes with the latest schema."""
         self._key, self._language = b"", ""
         self._schema: object = None
 
@@ -86,7 +105,7 @@ class SharedAnalysis:
             self._key, self._language, self.stems, self._schema = key, definition.language, {}, None
         schema = msgspec.structs.replace(definition, number=0, name=b"", prefixes=(), arguments=())
         if schema != self._schema:
-            self._schema, self.reading, self.prefixes = schema, None, {}
+            self._schema, self.reading, self.entries = schema, None, {}
 
     def forget_document(self) -> None:
         """Keep only the stems, because the document may have changed."""
@@ -102,6 +121,7 @@ class Upkeep:
         "_charged_weight",
         "_is_hidden",
         "_on_failure",
+        "_postings",
         "_removed",
         "_stemmed_bytes",
         "_weights",
@@ -120,6 +140,8 @@ class Upkeep:
         self._on_failure, self._is_hidden = on_failure, is_hidden
         self._added: set[bytes] = set()
         self._removed: set[bytes] = set()
+        self._postings: dict[bytes, int | None] = {}
+        """The pending entries of `ShardIndex.words`. None removes one."""
         self._charged_weight = index.weight
         self._stemmed_bytes = 0
         self._weights = text_weights(index.definition)
@@ -134,8 +156,32 @@ class Upkeep:
         return self._update(key, cell, may_be_indexed, max_visits)
 
     def refresh(self, key: bytes, cell: Cell) -> int:
-        """Like `update`, whatever the key was before."""
-        return self._update(key, cell, True, inf)
+        """Like `update`, whatever the key was before. This also moves a key at which `move_words` stopped."""
+        is_next = self.index.words is not None and key == self.index.unmoved_from
+        return (self._move(key) if is_next else 0) + self._update(key, cell, True, inf)
+
+    def move_words(self, max_visits: int) -> tuple[int, bytes | None]:
+        """Move the words of the next documents to `ShardIndex.words`. Return the work done, and the key of a
+        large document that has to be deferred, if any.
+        """
+        index, documents, work = self.index, self.index.documents, 0
+        index.is_unflushed = True
+        for position in range(documents.rank(index.unmoved_from or b""), len(documents)):
+            key, record = documents.at(position)
+            index.unmoved_from = key
+            if work >= max_visits:
+                return work, None
+            if len(record) * (1 + len(key) // (TERM_VISITS * BYTES_PER_VISIT)) > MAX_MOVED_RECORD_BYTES:
+                return work, key
+            work += self._move(key)
+        index.unmoved_from = None
+        return work, None
+
+    def _move(self, key: bytes) -> int:
+        record = self.index.documents.get(key)
+        old = self._stored_entries(key, record)
+        self.index.unmoved_from, self.index.is_unflushed = key + b"\0", True
+        return DOCUMENT_VISITS + self._replace_entries(key, record, old, self._stored_entries(key, record))
 
     def _update(self, key: bytes, cell: Cell, may_be_indexed: bool, max_visits: float) -> int:
         index, definition, value = self.index, self.index.definition, cell[VALUE]
@@ -154,7 +200,7 @@ class Upkeep:
         old_tree.drop(key)
         for field in index.vectors:
             self._set_vector(field, key, None)
-        return self._replace_terms(key, old_record, _NO_PREFIXES)
+        return self._replace_entries(key, old_record, self._stored_entries(key, old_record), _NO_ENTRIES)
 
     def _put(
         self, key: bytes, cell: Cell, old_tree: Tree | None, old_record: bytes | None, max_visits: float
@@ -183,21 +229,20 @@ class Upkeep:
         work = DOCUMENT_VISITS + max((read_bytes + len(record)) // BYTES_PER_VISIT, source_visits)
         work += stemmed_bytes * VISITS_PER_STEMMED_BYTE
         if record != old_record:
-            prefixes = self._prefixes_of(indexed, record)
+            entries = self._shared_entries(key, indexed, record)
+            count = len(entries.terms) + len(entries.words)
             if (
-                len(prefixes) > MAX_DOCUMENT_TERMS
-                or len(prefixes) * len(key) > MAX_DOCUMENT_KEY_BYTES
-                or (len(record) > MAX_TERM_BYTES and _longest_term(prefixes) > MAX_TERM_BYTES)
+                count > MAX_DOCUMENT_TERMS
+                or count * len(key) > MAX_DOCUMENT_KEY_BYTES
+                or (len(record) > MAX_TERM_BYTES and _longest_term(entries) > MAX_TERM_BYTES)
             ):
                 indexed.values, indexed.sort_values, vectors = [], [], dict.fromkeys(vectors)
-                record, prefixes = encode(indexed), prefixes_of(definition, indexed)
+                record, entries = encode(indexed), self._entries_of(key, indexed)
             tree = index.documents if indexed.values else index.failed
             if old_tree is not None and old_record is not None and old_tree is not tree:
                 old_tree.drop(key)
             tree.put(key, record)
-            if self._weights:
-                prefixes |= self._count_words(indexed, 1)
-            work += self._replace_terms(key, old_record, prefixes)
+            work += self._replace_entries(key, old_record, self._stored_entries(key, old_record), entries)
         if not indexed.values:
             self._note_failure(key, value)
         for field, vector in vectors.items():
@@ -225,12 +270,30 @@ class Upkeep:
             shared.reading = reading
         return reading
 
-    def _prefixes_of(self, indexed: Indexed, record: bytes) -> set[bytes]:
+    def _entries_of(self, key: bytes, indexed: Indexed) -> _Entries:
+        definition, weights = self.index.definition, self._weights
+        if not weights:
+            return _NO_ENTRIES._replace(terms=prefixes_of(definition, indexed))
+        frequencies, has_moved = frequencies_of(weights, indexed.values), self.index.has_moved(key)
+        return _Entries(
+            prefixes_of(definition, indexed, weights if has_moved else ()),
+            frequencies.prefixes(),
+            postings_of(weights, indexed.values, frequencies) if has_moved else {},
+            frequencies.length,
+        )
+
+    def _shared_entries(self, key: bytes, indexed: Indexed, record: bytes) -> _Entries:
         if (shared := self._analysis) is None:
-            return prefixes_of(self.index.definition, indexed)
-        if record not in shared.prefixes:
-            shared.prefixes[record] = frozenset(prefixes_of(self.index.definition, indexed))
-        return set(shared.prefixes[record])
+            return self._entries_of(key, indexed)
+        if (form := (record, self.index.has_moved(key))) not in shared.entries:
+            shared.entries[form] = self._entries_of(key, indexed)
+        return shared.entries[form]
+
+    def _stored_entries(self, key: bytes, record: bytes | None) -> _Entries:
+        if record is None:
+            return _NO_ENTRIES
+        self._announce(len(record))
+        return self._entries_of(key, decode_indexed(record))
 
     def _extract(
         self, value: Value, source: Source, old_record: bytes | None, max_visits: float
@@ -264,12 +327,14 @@ class Upkeep:
             text for field, texts in fields if texts and definition.stems(field) for text in texts
         )
 
-    def _stem(self, known: dict[bytes, bytes], language: str, word: bytes) -> bytes:
-        self._stemmed_bytes += len(word)
-        self.index.nodes.rows.step()
-        if word not in known:
-            known[word] = stem_of(language, word)
-        return known[word]
+    def _stem(self, known: dict[bytes, bytes], language: str, words: list[bytes]) -> Iterator[bytes]:
+        self._stemmed_bytes += sum(map(len, words))
+        step = self.index.nodes.rows.step
+        for word in words:
+            step()
+            if word not in known:
+                known[word] = stem_of(language, word)
+        return map(known.__getitem__, words)
 
     def _announce(self, size: int) -> None:
         """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""
@@ -278,11 +343,8 @@ class Upkeep:
         else:
             self.index.nodes.rows.step()
 
-    def _count_words(self, indexed: Indexed, sign: int) -> set[bytes]:
-        """Add or subtract a document's length, and return the prefixes of its entries for ranking."""
-        frequencies = frequencies_of(self._weights, indexed.values)
-        self.index.total_length += sign * frequencies.length
-        return frequencies.prefixes()
+    def _count_words(self, removed: int, added: int) -> None:
+        self.index.total_length += added - removed
 
     def _set_vector(self, field: int, key: bytes, vector: bytes | None) -> None:
         index = self.index
@@ -295,24 +357,24 @@ class Upkeep:
             index.vector_journals[field].record(key)
             index.is_unflushed = True
 
-    def _replace_terms(
-        self, key: bytes, old_record: bytes | None, prefixes: set[bytes] | frozenset[bytes]
-    ) -> int:
+    def _replace_entries(self, key: bytes, old_record: bytes | None, old: _Entries, new: _Entries) -> int:
         """Note the entries in which a document differs from its old record, and return the work done."""
         self.index.is_unflushed = True
-        work = 0
+        self._count_words(old.length, new.length)
+        work, prefixes, words = 0, new.terms | new.ranking, new.words
         if old_record is not None:
-            self._announce(len(old_record))
-            old_prefixes = prefixes_of(self.index.definition, old := decode_indexed(old_record))
-            if self._weights:
-                old_prefixes |= self._count_words(old, -1)
+            old_prefixes = old.terms | old.ranking
             gone, prefixes = old_prefixes - prefixes, prefixes - old_prefixes
             _note(self._removed, self._added, {prefix + key for prefix in gone})
-            work = len(old_record) // BYTES_PER_VISIT + TERM_VISITS * len(gone) + 1
+            lost = {prefix + key: None for prefix in old.words if prefix not in words}
+            self._postings |= lost
+            words = {prefix: each for prefix, each in words.items() if each != old.words.get(prefix)}
+            work = len(old_record) // BYTES_PER_VISIT + TERM_VISITS * (len(gone) + len(lost)) + 1
         _note(self._added, self._removed, {prefix + key for prefix in prefixes})
-        if len(self._added) + len(self._removed) > MAX_PENDING_TERMS:
-            self._write_terms()
-        return work + (TERM_VISITS + len(key) // BYTES_PER_VISIT) * len(prefixes)
+        self._postings |= {prefix + key: each for prefix, each in words.items()}
+        if len(self._added) + len(self._removed) + len(self._postings) > MAX_PENDING_TERMS:
+            self._write_pending()
+        return work + (TERM_VISITS + len(key) // BYTES_PER_VISIT) * (len(prefixes) + len(words))
 
     def _write_terms(self) -> None:
         tree, step = self.index.terms, self.index.nodes.rows.step
@@ -332,17 +394,36 @@ class Upkeep:
                     tree.add(entry)
             step()
 
+    def _write_words(self) -> None:
+        tree, postings, self._postings = self.index.words, self._postings, {}
+        assert tree is not None
+        entries = large_sorted([*postings])
+        for start in range(0, len(entries), WINDOW_WORDS):
+            window = entries[start : start + WINDOW_WORDS]
+            values: list[Any] = list(map(postings.__getitem__, window))
+            if None in values:
+                tree.remove_all(list(compress(window, map(not_, values))))
+                window, values = list(compress(window, values)), list(filter(None, values))
+            tree.put_scattered(window, values)
+            self.index.nodes.rows.step_many(1 + len(window) // WINDOW_TERMS)
+
+    def _write_pending(self) -> None:
+        if self._added or self._removed:
+            self._write_terms()
+        if self._postings:
+            self._write_words()
+
     def finish(self) -> int:
         """Write the pending entries, and return by how much the index's weight has grown since last time."""
         if not self.index.is_unflushed:
             return 0
-        if self._added or self._removed:
-            self._write_terms()
+        self._write_pending()
         before, self._charged_weight = self._charged_weight, self.index.weight
         return self._charged_weight - before
 
 
-def _longest_term(prefixes: set[bytes]) -> int:
+def _longest_term(entries: _Entries) -> int:
+    prefixes = chain(entries.terms, entries.words)
     return max([len(split_text(each)[0]) for each in prefixes if len(each) > MAX_TERM_BYTES], default=0)
 
 

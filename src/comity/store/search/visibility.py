@@ -193,6 +193,9 @@ class Visible:
         self._effort.spend(LOOKUP * fields // 4 + value.rows.content_bytes // EXTRACTED_BYTES_PER_EFFORT)
         stemming, stems = 0, self._index.oversized.stems if key in self._index.oversized.keys else {}
 
+        def stem_all(language: str, words: list[bytes]) -> list[bytes]:
+            return [stem(language, word) for word in words]
+
         def stem(language: str, word: bytes) -> bytes:
             nonlocal stemming
             if (found := stems.get(word)) is None:
@@ -205,7 +208,8 @@ class Visible:
 
         definition, now_ms = self._index.definition, self._ctx.now_ms
         try:
-            return extract_for_search(definition, value, now_ms, stem if has_stems else unstemmed, analysed)
+            stemmer = stem_all if has_stems else unstemmed
+            return extract_for_search(definition, value, now_ms, stemmer, analysed)
         except OversizedError:
             raise LimitError(TOO_LARGE % shown(key)) from None
         finally:

@@ -64,6 +64,8 @@ class _Record(msgspec.Struct, array_like=True):
     roots: list[Packed]
     total_length: int = 0
     """An index of format 10 is stored without it."""
+    words: tuple[Packed, bytes | None] | None = None
+    """The root of `ShardIndex.words`, and `unmoved_from`. An index without that tree is stored without it."""
 
 
 _decode = msgspec.msgpack.Decoder(_Record).decode
@@ -83,8 +85,10 @@ class ShardIndex:
         "terms",
         "total_length",
         "trees",
+        "unmoved_from",
         "vector_journals",
         "vectors",
+        "words",
     )
 
     def __init__(
@@ -104,7 +108,13 @@ class ShardIndex:
             at: Tree(nodes, next(roots)) for at, field in enumerate(definition.fields) if field.vectors
         }
         """For each vector field, the vector of each key that has one."""
-        self.trees = (self.terms, self.documents, self.failed, *self.vectors.values())
+        self.trees: tuple[Tree, ...] = (self.terms, self.documents, self.failed, *self.vectors.values())
+        self.words: Tree | None = None
+        """From format 17 on, an index that scores words has their entries here instead of in `terms`. The
+        values are `search.ranking.postings`.
+        """
+        self.unmoved_from: bytes | None = b""
+        """The documents from this key on still have their words in `terms`. None means that none has."""
         self.vector_journals = {at: VectorJournal() for at in self.vectors}
         self.total_length = 0
         """The sum of the documents' lengths; see `search.ranking.frequencies`."""
@@ -127,15 +137,32 @@ class ShardIndex:
         roots = (unpack_node(root, found.collection_id) for root in found.roots)
         index = cls(found.definition, found.next_position, nodes, roots)
         index.total_length = found.total_length
+        if found.words is not None:
+            index.add_words(unpack_node(found.words[0], found.collection_id), found.words[1])
         return index
+
+    def add_words(self, root: Node | None = None, unmoved_from: bytes | None = b"") -> None:
+        """Give the index its tree of `words`, by default an empty one to which no document has moved."""
+        self.words = Tree(self.nodes, root or Node([], [], None, self.nodes.rows.epoch, 0))
+        self.trees, self.unmoved_from = (*self.trees, self.words), unmoved_from
+
+    def has_moved(self, key: bytes) -> bool:
+        """Return whether the words of a document belong in `words`."""
+        return self.unmoved_from is None or key < self.unmoved_from
 
     def record(self) -> bytes:
         """Return the stored form."""
         nodes, roots = self.nodes, [pack_node(tree.root) for tree in self.trees]
         numbers = nodes.collection_id, nodes.last_row, nodes.content_bytes
         definition = cast("Definition", self.definition.stored_form())
-        record = _Record(definition, self.next_position, *numbers, roots, self.total_length)
-        return encode(record if self.definition.keeps_statistics else msgspec.structs.astuple(record)[:-1])
+        words = None if self.words is None else (roots.pop(), self.unmoved_from)
+        record = _Record(definition, self.next_position, *numbers, roots, self.total_length, words)
+        omitted = 0 if words else 1 if self.definition.keeps_statistics else 2
+        return encode(msgspec.structs.astuple(record)[: -omitted or None])
+
+    def progress_form(self) -> tuple[object, ...]:
+        """Return what digests cover of the work in the background."""
+        return (self.next_position,) if self.words is None else (self.next_position, self.unmoved_from)
 
     def on_rows(self, view: Rows) -> ShardIndex:
         """Return the index as it is now, with its nodes read through a view of the shard's rows."""
@@ -148,6 +175,8 @@ class ShardIndex:
         nodes = ValueRows(view, self.nodes.collection_id, self.nodes.last_row, self.nodes.content_bytes)
         index = ShardIndex(self.definition, self.next_position, nodes, (tree.root for tree in self.trees))
         index.total_length, index.oversized = self.total_length, self.oversized
+        if self.words is not None:
+            index.add_words(self.words.root, self.unmoved_from)
         return index
 
     def adopt(self, draft: ShardIndex) -> None:
@@ -157,7 +186,7 @@ class ShardIndex:
         own.content_bytes = other.content_bytes
         for tree, changed in zip(self.trees, draft.trees, strict=True):
             tree.root = changed.root
-        self.total_length, self.is_unflushed = draft.total_length, True
+        self.total_length, self.unmoved_from, self.is_unflushed = draft.total_length, draft.unmoved_from, True
 
     def indexed(self, key: bytes) -> Indexed | None:
         """Return what `documents` holds of a key."""

@@ -157,12 +157,17 @@ def damaged(rng, key, record):
         *head, root = decode(record)
         yield from (encode([*head, node]) for node in changed_nodes(rng, root))
     elif family == layout.FAMILY_SEARCH and name not in (VERSION_KEY, DEFERRED_KEY):
-        definition, position, *numbers, roots, length = decode(record)
-        yield encode([[definition[0] + 1, *definition[1:]], position, *numbers, roots, length])
-        yield encode([definition, rng.getrandbits(64), *numbers, roots, length])
+        stored = decode(record)
+        definition, roots = stored[0], stored[5]
+        changes = [(0, [definition[0] + 1, *definition[1:]]), (1, rng.getrandbits(64))]
         for at, root in enumerate(roots):
-            for node in changed_nodes(rng, root):
-                yield encode([definition, position, *numbers, [*roots[:at], node, *roots[at + 1 :]], length])
+            changes += [(5, [*roots[:at], node, *roots[at + 1 :]]) for node in changed_nodes(rng, root)]
+        for root, unmoved_from in stored[7:]:
+            changes += [
+                (7, [root, b"doc"]),
+                *((7, [node, unmoved_from]) for node in changed_nodes(rng, root)),
+            ]
+        yield from (encode([*stored[:at], other, *stored[at + 1 :]]) for at, other in changes)
     elif family == layout.FAMILY_CELLS:
         yield record[:1] + flipped(rng, record[1:9]) + record[9:]
         if record[0] % EXPIRES == STRING:

@@ -134,13 +134,14 @@ class DocumentWorkload(Workload):
 
 def contents(index):
     """Return the entries of each tree of an index."""
-    terms, documents, failed, *vectors = index.trees
+    documents, failed, vectors = index.documents, index.failed, index.vectors.values()
+    words = [] if index.words is None else index.words.span_keys()
     decoded = [
         dict(zip(tree.span_keys(), map(decode_indexed, tree.span_values()), strict=True))
         for tree in (documents, failed)
     ]
     by_key = [dict(zip(tree.span_keys(), tree.span_values(), strict=True)) for tree in vectors]
-    return terms.span_keys(), *decoded, *by_key
+    return sorted(index.terms.span_keys() + words), *decoded, *by_key
 
 
 def built_from_scratch(context, index):

@@ -4,6 +4,7 @@ import random
 from fnmatch import fnmatchcase
 from functools import cache
 from itertools import chain, pairwise
+from string import ascii_lowercase
 
 import msgspec
 import pytest
@@ -16,6 +17,7 @@ from comity.store.search.deletion import is_document
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.text import stems
 from comity.store.search.text.languages import LANGUAGES
+from comity.store.search.text.snowball import load_stemmer
 from comity.store.search.text.stems import stem_of
 from comity.store.values.rows import STEPS_PER_REPORT
 
@@ -110,6 +112,15 @@ def test_only_words_that_are_new_to_a_document_are_stemmed(monkeypatch):
         assert set(stemmed) == words - known
         known = words
         stemmed.clear()
+
+
+def test_english_words_have_snowballs_stems_whether_or_not_it_is_asked():
+    algorithm, rng = load_stemmer().EnglishStemmer(), random.Random(0)
+    tables = [table for name, table in vars(type(algorithm)).items() if name.startswith("a_")]
+    pieces = [*(each.s for table in tables for each in table), *ascii_lowercase, *"yY'é7"]
+    words = [start + piece for start in ("", "relevan", "abandonl", "disconnect") for piece in pieces]
+    words += ["".join(rng.choices(pieces, k=rng.randrange(2, 5))) for _ in range(2000)]
+    assert [stem_of("english", word.encode()).decode() for word in words] == algorithm.stemWords(words)
 
 
 def test_every_language_stems_any_bytes():

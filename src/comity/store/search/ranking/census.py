@@ -17,9 +17,10 @@ from comity.store.search.ranking.clauses import clauses_in, scored_clause
 from comity.store.search.ranking.frequencies import frequencies_of, text_weights
 from comity.store.search.ranking.scorers import SCORERS
 from comity.store.search.ranking.statistics import Statistics
-from comity.store.search.text.expansions import entries_fitting, texts_fitting
+from comity.store.search.text.expansions import texts_fitting
 from comity.store.search.visibility import Visible
 from comity.store.state.shard_index import Indexed
+from comity.store.values.tree import Tree
 
 
 class Census:
@@ -29,6 +30,8 @@ class Census:
         self._visible, self._selector = visible, visible.selector
         self._index, self._effort = visible.selector.index, visible.selector.effort
         self._weights = text_weights(self._index.definition)
+        self._repeating = set(list(self._weights)[1:])
+        """The fields that can repeat a word of an earlier one."""
         due = chain(visible.due(terms.EXPIRY), visible.due(terms.FIELD_EXPIRY))
         owned = ([key for key in keys if not key.startswith(visible.skipped_prefixes)] for keys in due)
         self._outdated = collected(owned, self._effort)
@@ -36,7 +39,7 @@ class Census:
 
     def statistics(self, search: Search) -> Statistics:
         """Return the counts that the scores of a search depend on."""
-        found = Statistics(self._live(b""))
+        found = Statistics(self._live(self._index.documents, b""))
         wanted, uses_length = list(self._wanted(search)), SCORERS[search.scorer].uses_average_length
         changed = self._add_changed(found, None if uses_length else {term.field for term in wanted})
         if uses_length:
@@ -45,10 +48,11 @@ class Census:
             for text in self._texts(term, changed):
                 if (prefix := terms.text_prefix(term.field, text)) in found.entries:
                     continue
-                found.add_entries(prefix, self._live(prefix) + changed[prefix])
-                if prefix in found.entries and term.field in self._weights:
+                count = sum(self._live(tree, prefix) for tree in self._selector.trees_of(term))
+                found.add_entries(prefix, count + changed[prefix])
+                if prefix in found.entries and term.field in self._repeating:
                     repeat = terms.repeat_prefix(term.field, text)
-                    found.add_entries(repeat, self._live(repeat) + changed[repeat])
+                    found.add_entries(repeat, self._live(self._index.terms, repeat) + changed[repeat])
         return found
 
     def _wanted(self, search: Search) -> Iterator[Term]:
@@ -58,10 +62,10 @@ class Census:
             for field in self._weights if term.field in self._weights else (term.field,):
                 yield Term(field, term.pattern)
 
-    def _live(self, prefix: bytes) -> int:
-        """Count the valid entries with a prefix, or without one the valid documents."""
-        tree, effort = self._index.terms if prefix else self._index.documents, self._effort
-        if not (run := Run(tree, prefix, effort)):
+    def _live(self, tree: Tree, prefix: bytes) -> int:
+        """Count the valid entries with a prefix."""
+        effort = self._effort
+        if not (run := self._selector.run_in(tree, prefix)):
             return 0
         skipped = sum(len(Run(tree, prefix + each, effort)) for each in self._visible.skipped_prefixes)
         return len(run) - skipped - (len(intersection(run, self._outdated, effort)) if self._outdated else 0)
@@ -94,13 +98,9 @@ class Census:
 
     def _texts(self, term: Term, changed: Counter[bytes]) -> Iterator[bytes]:
         """Yield the words or tags that a term stands for, some of them repeatedly."""
-        if term.pattern.part == "whole":
-            yield term.pattern.text
-            return
-        low, high = span = terms.span_of(term)
-        self._effort.spend(len(changed))
-        unstored = (terms.split_text(prefix)[0] for prefix in changed if low <= prefix < high)
-        yield from texts_fitting(term.pattern, unstored, self._effort)
-        start, stop = self._selector.positions(span)
-        for text, _ in entries_fitting(term, self._index.terms, start, stop, self._effort, wants_all=False):
-            yield text
+        if term.pattern.part != "whole":
+            low, high = terms.span_of(term)
+            self._effort.spend(len(changed))
+            unstored = (terms.split_text(prefix)[0] for prefix in changed if low <= prefix < high)
+            yield from texts_fitting(term.pattern, unstored, self._effort)
+        yield from self._selector.texts(term)

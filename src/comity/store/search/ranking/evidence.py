@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import isqrt
 from typing import Any, NamedTuple
 
 from comity.store.search.effort import Effort
+from comity.store.search.query import EVERYTHING, Condition, Near, Range, Within
+from comity.store.search.ranking.scorers import Leaf
 from comity.store.search.text.proximity import positions_by_term
 from comity.store.types.large_sort import large_sorted
 
@@ -29,6 +31,19 @@ class Evidence(NamedTuple):
     def words(self) -> list[bytes]:
         """Return the matching words and stems."""
         return [word for part in self.parts for word in part.words()] if self.word is None else [self.word]
+
+
+VOID = Evidence(0.0, is_void=True)
+
+
+def of_other(condition: Condition, share: Callable[[Leaf], float]) -> Evidence:
+    """Return how a document matches a condition that has no words or tags."""
+    if isinstance(condition, Range | Within):
+        found = Evidence(share(Leaf(1.0, is_range=True)))
+        return Evidence(found.share, (found,)) if isinstance(condition, Within) else found
+    if condition == EVERYTHING:
+        return Evidence(share(Leaf(1.0)), is_void=True)
+    return Evidence(0.0) if isinstance(condition, Near) else VOID
 
 
 def distance_of(evidence: Evidence, values: Sequence[Any], effort: Effort) -> int:

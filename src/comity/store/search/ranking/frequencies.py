@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from comity.store.search import terms
-from comity.store.search.text.stems import is_stem
+from comity.store.search.text.stems import STEM_MARK
 from comity.store.state.index_definition import Definition
 
 STEM_DIVISOR = 5
@@ -52,12 +52,15 @@ def frequencies_of(weights: dict[int, int], values: Sequence[Any]) -> Frequencie
     for field, weight in weights.items() if values else ():
         stem_weight = max(1, weight // STEM_DIVISOR)
         # A generator lets other threads run during a long text.
-        for term, count in Counter(term for text in values[field] or () for term in text).items():
-            if earlier := found.get(term, 0):
-                repeats.append((field, term))
-            if is_stem(term):
-                found[term] = earlier + count * stem_weight
-            else:
-                found[term] = earlier + count * weight
-                length += count * weight
+        counts: dict[bytes, int] = Counter(term for text in values[field] or () for term in text)
+        length += weight * sum([count for term, count in counts.items() if term[:1] != STEM_MARK])
+        if weight > 1:
+            counts = {
+                term: count * (stem_weight if term[:1] == STEM_MARK else weight)
+                for term, count in counts.items()
+            }
+        for term in [term for term in counts if term in found] if found else ():
+            repeats.append((field, term))
+            counts[term] += found[term]
+        found.update(counts)
     return Frequencies(found, length, max(found.values(), default=0), repeats)

@@ -15,13 +15,13 @@ class Planner:
     """Knows how common the words and tags of one query are."""
 
     def __init__(self, statistics: Statistics, weights: dict[int, int], effort: Effort) -> None:
-        self._statistics, self._weights, self._effort = statistics, weights, effort
+        self.statistics, self._weights, self._effort = statistics, weights, effort
         self._holders: dict[tuple[int, bytes], int] = {}
 
     def holders(self, field: int, text: bytes) -> int:
         """Return the number of documents with a tag in this field, or with a word in any."""
         if (found := self._holders.get((field, text))) is None:
-            count = self._statistics.entries.get
+            count = self.statistics.entries.get
             self._effort.spend(8 * len(self._weights))
             found = sum(
                 count(terms.text_prefix(each, text), 0) - count(terms.repeat_prefix(each, text), 0)
@@ -37,9 +37,9 @@ class Planner:
             texts = {text for term in clause.terms for text in self._texts(term)}
             return clause, sum(self.holders(clause.terms[0].field, text) for text in texts)
         if clause.kind == "other":
-            return clause, self._statistics.documents
+            return clause, self.statistics.documents
         parts = list(map(self.planned, clause.parts))
-        estimate = self._statistics.documents
+        estimate = self.statistics.documents
         if clause.kind == "optional":
             parts = [(replace(part, weight=clause.weight), count) for part, count in parts]
         elif clause.kind == "any":
@@ -55,7 +55,7 @@ class Planner:
 
     def _texts(self, term: Term) -> list[bytes]:
         """Return the existing words or tags that a term stands for."""
-        entries, (low, high) = self._statistics.entries, terms.span_of(term)
+        entries, (low, high) = self.statistics.entries, terms.span_of(term)
         if term.pattern.part == "whole":
             return [term.pattern.text] if low in entries else []
         self._effort.spend(len(entries))

@@ -5,6 +5,7 @@ So a stem is a term like any other, and no stemmer is needed to remove or to tes
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import pairwise
@@ -15,19 +16,24 @@ from comity.store.search.text.snowball import load_stemmer
 
 MIN_STEMMED_WORD_BYTES = 4
 """As in Redis, a shorter word of a document has no stem, whereas one of a query has."""
-CACHED_STEMS = 16_384
+CACHED_STEMS = 65_536
 STEM_MARK = b"\x01"
 """No word contains a control character."""
 
-Stemmer = Callable[[str, bytes], bytes]
-"""Takes the place of `stem_of`, to count or to avoid its work."""
+Stemmer = Callable[[str, list[bytes]], Iterable[bytes]]
+"""Takes the place of `stems_of`, to count or to avoid its work."""
+
+_may_change_in_english = re.compile(rb"['Y]|(?:[sey]|ed|ing|[cglt]i|[aul]l|ism|ion|er|tor|ic|nt)\Z").search
+"""Every rule of the English algorithm needs an apostrophe or one of these endings."""
 
 
 @lru_cache(CACHED_STEMS)
 def _snowball_stem(language: str, word: bytes) -> bytes:
     # The package's `stemmer` would prefer any PyStemmer.
-    stemmer = getattr(load_stemmer(), f"{language.title()}Stemmer")()
-    stem: str = stemmer.stemWord(word.decode("utf-8", "surrogateescape"))
+    algorithm = getattr(load_stemmer(), f"{language.title()}Stemmer")
+    if language == "english" and not _may_change_in_english(word):
+        return word
+    stem: str = algorithm().stemWord(word.decode("utf-8", "surrogateescape"))
     return stem.encode("utf-8", "surrogateescape")
 
 
@@ -41,9 +47,14 @@ def stem_of(language: str, word: bytes) -> bytes:
     return _snowball_stem(language, word) if len(word) <= MAX_STEMMED_WORD_BYTES else word
 
 
-def unstemmed(_language: str, word: bytes) -> bytes:
-    """Return the word. This `Stemmer` is for a caller that does not use the terms of a document."""
-    return word
+def stems_of(language: str, words: list[bytes]) -> list[bytes]:
+    """Return the stem of each word."""
+    return [stem_of(language, word) for word in words]
+
+
+def unstemmed(_language: str, words: list[bytes]) -> list[bytes]:
+    """Return the words. This `Stemmer` is for a caller that does not use the terms of a document."""
+    return words
 
 
 def stems_in(texts: Iterable[list[bytes]]) -> dict[bytes, bytes]:
@@ -75,7 +86,6 @@ class DocumentStems:
         self._remaining_bytes -= sum(map(len, new))
         if self._remaining_bytes < 0:
             raise over_limit(b"the length of the words to stem", self._max_bytes)
-        for word in new:
-            stem = self._stemmer(self._language, word)
+        for word, stem in zip(new, self._stemmer(self._language, new), strict=True):
             terms[word] = (word,) if stem == word else (word, STEM_MARK + stem)
         return [term for word in words for term in terms.get(word) or (word,)]
