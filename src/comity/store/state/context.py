@@ -57,7 +57,7 @@ from comity.store.state.vector_cache import VectorCache
 from comity.store.state.write_back_cache import WriteBackCache
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms, next_expiry_ms
 from comity.store.values.paged_string import MAX_WHOLE_BYTES, PagedString, String, new_paged_string
-from comity.store.values.value import Kind, Value, new_value
+from comity.store.values.value import Kind, Leaf, Value, new_value
 
 MAX_RECORDED_FLUSH_KEYS = 1000
 """A flush of more keys than this does not record them, and so aborts every WATCH of a missing key."""
@@ -336,6 +336,12 @@ class CommandContext(WriteBackCache):
         if value.__class__ is not Value or value.kind is not kind:
             raise CommandError(WRONG_TYPE)
         return value
+
+    def only_leaves(self, keys: Sequence[bytes]) -> Iterator[Leaf | None]:
+        """Yield the `Value.only_leaf` of the collection at each key, if any, even if it has expired."""
+        for key in keys:
+            value = (self.dirty.get(key) or self.load(key))[VALUE]
+            yield value.only_leaf() if isinstance(value, Value) else None
 
     def walk_unexpired(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
         """Yield (key hash + key, record of the key) for each unexpired key, in hash order from the hash

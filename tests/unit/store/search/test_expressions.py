@@ -3,11 +3,13 @@
 import math
 import random
 from collections import Counter
+from itertools import product
 
 import pytest
 
 from comity.store.errors import CommandError
 from comity.store.search.aggregation.order import order_of
+from comity.store.search.expressions import values
 from comity.store.search.expressions.functions import FUNCTIONS
 from comity.store.search.expressions.operators import OPERATORS
 from comity.store.search.expressions.syntax import MAX_NESTING, MAX_TOKENS, parse_expression
@@ -50,6 +52,7 @@ def evaluate(text):
         (b"parsetime(timefmt(@at), '%F') == day(@at)", 1),
         (b"year(-1)", None),
         (b"geodistance('0,0', 0, 1)", 111226.3),
+        (b"format('%s', geodistance(0, log(0), 0, 1))", b"nan"),
         pytest.param(b"abs(" * MAX_NESTING + b"1" + b")" * MAX_NESTING, 1, id="deep"),
         pytest.param(b" || ".join([b"(@t == 'x' && @n < 1)"] * 1000), 0, id="routes"),
     ],
@@ -120,3 +123,11 @@ def test_fuzzed_expression_gives_a_value_or_a_command_error(inputs):
         outcomes[type(value)] += 1
     assert outcomes.keys() == {float, bytes, Items, Matches, type(None), CommandError}
     assert outcomes[CommandError] < 0.7 * inputs
+
+
+def test_plain_digits_give_the_number_of_the_general_syntax(monkeypatch):
+    endings = [bytes(each) for length in range(4) for each in product(b"07._ e-", repeat=length)]
+    texts = [b"9" * nines + ending for nines in (0, 306, 308, 511) for ending in endings]
+    quick = list(map(values.as_number, texts))
+    monkeypatch.setattr(values, "MAX_FINITE_DIGITS", -1)
+    assert quick == list(map(values.as_number, texts))

@@ -17,6 +17,11 @@ BYTES_PER_WORK = 128
 TOO_LARGE = b"ERR this aggregation would hold more than %d bytes: use fewer groups, a LIMIT or a cursor"
 
 
+def items_per_slice(size: int) -> int:
+    """Return how many items of `size` bytes make a slice."""
+    return max(1, SLICE_WORK // (1 + size // BYTES_PER_WORK))
+
+
 class Wait(Enum):
     """What a stream yields in place of a row. Every stage passes it on."""
 
@@ -27,6 +32,7 @@ class Wait(Enum):
 
 
 Stream = Iterator[Row | Wait]
+Blocks = Iterator[list[Row] | Wait]
 
 
 class Budget:

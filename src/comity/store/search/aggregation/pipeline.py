@@ -10,6 +10,7 @@ from comity.store.search.aggregation.budget import Budget, Stream, Wait
 from comity.store.search.aggregation.feed import Feed
 from comity.store.search.aggregation.plan import Plan
 from comity.store.search.aggregation.properties import WHOLE_SLOT
+from comity.store.search.aggregation.stages import GroupBy
 from comity.store.search.expressions.values import VALUE_BYTES, Items, Matches, Row, Value, as_text
 from comity.store.search.ranking.statistics import Statistics
 from comity.store.search.results import results_map
@@ -27,9 +28,15 @@ class Pipeline:
         parsed_bytes = VALUE_BYTES * (4 * plan.tokens + len(plan.request.search_words[2]))
         self.budget.hold(plan.request.size_bytes + parsed_bytes)
         nearest = plan.search.nearest
-        self.feed = Feed(plan.properties.columns, None if nearest is None else nearest.count, self.budget)
-        self.rows: Stream = self.feed.rows()
-        for stage in plan.stages:
+        count = None if nearest is None else nearest.count
+        self.feed = Feed(plan.properties.columns, count, self.budget, plan.groups_all_rows)
+        self.rows: Stream
+        match plan.stages:
+            case [GroupBy() as first, *others]:
+                self.rows = first.run_on_blocks(self.feed.blocks(), self.budget)
+            case others:
+                self.rows = self.feed.rows()
+        for stage in others:
             self.rows = stage.run(self.rows, self.budget)
 
 

@@ -57,6 +57,13 @@ class Plan:
         for clause in request.clauses:
             self._add(clause)
 
+    @property
+    def groups_all_rows(self) -> bool:
+        """Whether a GROUPBY comes before any SORTBY or LIMIT."""
+        return isinstance(
+            next((each for each in self.stages if not isinstance(each, Compute)), None), GroupBy
+        )
+
     def _add(self, clause: Clause) -> None:
         properties = self.properties
         match clause:

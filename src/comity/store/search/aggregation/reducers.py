@@ -158,13 +158,19 @@ class _First:
     is_descending: bool = False
     order: bytes = b""
     value: Value = None
+    number: float = math.nan
+    """The value that gave the `order`, if it is a number. Most rows lose to it at once."""
 
     def add(self, value: Value, row: Row) -> int:
+        if not isinstance(number := row.get(self.by), float):
+            number = math.nan
+        elif number <= self.number if self.is_descending else number >= self.number:
+            return 0
         order = order_of(row, self.by, self.is_descending)
         if self.order and order >= self.order:
             return 0
         growth = len(order) + size_of(value) - len(self.order) - size_of(self.value)
-        self.order, self.value = order, value
+        self.order, self.value, self.number = order, value, number
         return growth
 
     def result(self) -> Value:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
+from sys import maxsize
 
 import msgspec
 
@@ -15,7 +17,7 @@ from comity.store.old_formats import WITH_FULL_TEXT
 from comity.store.search.aggregation.batches import Batch, Origin, Wanted
 from comity.store.search.aggregation.loading import Loader, check_size
 from comity.store.search.effort import LOOKUP, Effort
-from comity.store.search.expressions.values import VALUE_BYTES, Row, size_of
+from comity.store.search.expressions.values import VALUE_BYTES, Row
 from comity.store.search.hits import ShardSearch
 from comity.store.search.key_sets import KeySet, Listed, Run, keys_in, lowest
 from comity.store.search.pages import Page, State
@@ -32,6 +34,11 @@ ROWS = b"COMITY.ROWS"
 ROW_EFFORT = LOOKUP // 4
 WINDOW_DIVISOR = 8
 """A window has at most this fraction of the keys that a search may hold."""
+COUNTED_BYTES = 4 << 10
+"""The size of a batch counts towards the limits in steps of this many bytes."""
+
+Measures = dict[int, Callable[[bytes], float | None]]
+"""For each slot of a distance or a score, the function that gives it for a key."""
 
 _encode = msgspec.msgpack.encode
 _decode_wanted = msgspec.msgpack.Decoder(Wanted).decode
@@ -76,34 +83,58 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
     else:
         page, end = hits.page(None), None
     effort.expect(min(ROW_EFFORT * len(page.keys), effort.remaining))
-    measures: dict[int, Callable[[bytes], float | None]] = {}
+    measures: Measures = {}
     for column in wanted.columns if page.keys else ():
         if column.origin is Origin.DISTANCE:
             measures[column.slot] = hits.distances(column.name, page, range(len(page.keys))).get
         elif column.origin is Origin.SCORE:
             measures[column.slot] = Ranker(visible, search, statistics).score
-    loader = Loader(visible, wanted.columns, search.dialect)
     batch = Batch(State.READY, distances=page.distances, next_key=end)
-    reserve = effort.remaining // 2  # For the last row, whose cost is known only afterwards.
-    for key in page.keys:
-        is_full = len(batch.keys) == wanted.max_rows or batch.size_bytes >= wanted.max_bytes
-        if nearest is None and (is_full or effort.remaining < reserve):
-            batch.next_key = key
-            break
-        effort.spend(ROW_EFFORT + len(wanted.columns))
-        batch.size_bytes += VALUE_BYTES * len(measures) + size_of(key)
-        row: Row = {slot: found for slot, measure in measures.items() if (found := measure(key)) is not None}
-        for slot, value in loader.values(key):
-            row[slot] = value
-            batch.size_bytes += size_of(value)
-            check_size(visible, batch.size_bytes)
-        batch.keys.append(key)
-        batch.rows.append(_encode(row))
-        effort.spend_on_bytes(len(batch.rows[-1]))
+    if page.keys:
+        keys = page.keys if nearest else page.keys[: wanted.max_rows]
+        rows = Loader(visible, wanted.columns, search.dialect).rows(keys)
+        if measures:
+            rows = map(partial(_measured, measures), keys, rows)
+        _fill(batch, visible, keys, rows, len(wanted.columns), None if nearest else wanted.max_bytes)
+        batch.keys = page.keys[: len(batch.rows)]
+        if len(batch.keys) < len(page.keys):
+            batch.next_key = page.keys[len(batch.keys)]
     if batch.next_key is not None:
         rank = visible.selector.index.documents.rank
         batch.passed = rank(batch.next_key) - rank(wanted.first_key)
     return batch
+
+
+def _measured(measures: Measures, key: bytes, row: Row) -> Row:
+    return row | {slot: found for slot, measure in measures.items() if (found := measure(key)) is not None}
+
+
+def _fill(
+    batch: Batch,
+    visible: Visible,
+    keys: list[bytes],
+    rows: Iterator[Row],
+    columns: int,
+    max_bytes: int | None,
+) -> None:
+    """Add rows to a batch. With `max_bytes`, stop at that size, or well before the limit on the effort."""
+    effort, added = visible.selector.effort, batch.rows
+    max_spent = effort.spent + effort.remaining // 2  # The last row's cost is known only afterwards.
+    if max_bytes is None:
+        max_bytes = max_spent = maxsize
+    size, counted_rows, next_count = 0, 0, 0
+    for key, encoded in zip(keys, map(_encode, rows), strict=True):
+        added.append(encoded)
+        size += VALUE_BYTES + len(key) + len(encoded)
+        if size >= next_count or len(added) == len(keys):
+            check_size(visible, size)
+            effort.spend((ROW_EFFORT + columns) * (len(added) - counted_rows))
+            effort.spend_on_bytes(size - batch.size_bytes)
+            batch.size_bytes, counted_rows = size, len(added)
+            next_count = min(size + COUNTED_BYTES, max_bytes)
+        if size >= max_bytes or effort.spent > max_spent:
+            break
+    batch.size_bytes = size
 
 
 def _window(selector: Selector, search: Search, wanted: Wanted) -> tuple[KeySet | None, bytes | None]:

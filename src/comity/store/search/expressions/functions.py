@@ -113,7 +113,7 @@ def _distance_m(*values: Plain) -> float:
         return math.nan
     try:
         return math.floor(100 * geohash.distance(one, other) + 0.5) / 100
-    except ValueError:
+    except ValueError, OverflowError:
         return math.nan
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Sequence
+from operator import length_hint
+from types import NoneType
+from typing import Any
 
 import msgspec
 
@@ -15,6 +18,7 @@ VALUE_BYTES = 64
 MAX_EVALUATED_BYTES = 16 << 20
 """The values that one expression reads and makes for one row, which it does without a pause."""
 MAX_NUMBER_BYTES = 512
+MAX_FINITE_DIGITS = 308
 INTEGER_BOUND = 2.0**63
 
 _is_decimal = re.compile(
@@ -66,6 +70,14 @@ def size_of(value: Value) -> int:
     return VALUE_BYTES + value.size_bytes if isinstance(value, Items) else VALUE_BYTES
 
 
+def largest_size(values: Sequence[Any]) -> int:
+    """Return the highest `size_of` some values."""
+    kinds = set(map(type, values)) - {float, NoneType}
+    if kinds == {bytes}:
+        return VALUE_BYTES + max(map(length_hint, values))  # It is 0 for a number or a null.
+    return max(map(size_of, values)) if kinds else VALUE_BYTES
+
+
 def items_of(values: Sequence[Value]) -> Items:
     """Return a list of values."""
     return Items(tuple(values), sum(map(size_of, values)))
@@ -89,6 +101,8 @@ def as_number(value: Value) -> float | None:
         return as_number(value.first)
     if not isinstance(value, bytes) or len(value) > MAX_NUMBER_BYTES:
         return None
+    if len(value) <= MAX_FINITE_DIGITS and value.replace(b".", b"", 1).isdigit():
+        return float(value)
     if (found := _is_decimal.fullmatch(value)) is None:
         return None if value else 0.0
     number = float(value)
