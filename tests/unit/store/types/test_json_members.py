@@ -74,6 +74,21 @@ def test_replies_work_and_text_equal_those_of_the_general_walk(monkeypatch, sear
     assert quick == outcomes(monkeypatch)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_leaps_through_a_long_array_of_uneven_elements_end_at_the_right_one(seed):
+    rng, found = random.Random(seed), 0
+    for _ in range(20):
+        texts = [',{"t"', "", [1, 2], "x" * rng.choice([9, 400])]
+        items = [{"t": rng.choice(texts), "n": at} for at in range(300)]
+        text = documents.render({"a": items, "b": items[: rng.choice([0, 300])]})
+        for index in (1, 2, 299, 300, 301, *rng.sample(range(300), 10)):
+            if span := members.scalar_span(text, [b'"a":', index, b'"n":']):
+                assert text[span[0] : span[1]] == b"%d" % items[index]["n"]
+                assert span[0] < text.index(b'"b":')
+                found += 1
+    assert found > 230
+
+
 def test_change_of_one_number_in_a_long_array_decodes_only_that_number(monkeypatch):
     replica, decoded, decode = Replica(Log()), [], stored.decode
     items = [{"name": f"item {number}", "price": number} for number in range(500)]

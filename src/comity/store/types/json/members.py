@@ -1,7 +1,7 @@
 """Finds a scalar in a stored document's text, so that a command need not decode the rest.
 
-Each step guesses its child's position with a plain search. The guess is right if closing the container just
-before it gives valid JSON, which msgspec checks without building the values.
+Each step guesses the position of its child, or of an earlier one, with a plain search. The guess is right if
+closing the container just before it gives valid JSON, which msgspec checks without building the values.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ SEARCHED_BYTES = 256 << 10
 """Only this much of a text is searched, because a call into C keeps all other threads waiting."""
 MIN_BYTES_FOR_ARRAYS, MAX_INDEX = 4 << 10, 4096
 """Counting elements is no faster than decoding in a shorter text, or if they are many and therefore short."""
+MAX_LEAPS, LEAP_GROWTH = 16, 32
+"""An array is crossed in leaps, whose lengths are estimated from the elements that have been passed."""
 
 _SCALAR = re.compile(rb'(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"|[-+.\w]++)(?=[,\]}])')
 _ELEMENT_START = re.compile(rb'\{"[^"]*+"|[\["]|')
@@ -63,9 +65,18 @@ def _element(text: bytes, start: int, index: int) -> int | None:
     common = _ELEMENT_START.match(text, start + 1, SEARCHED_BYTES)
     if common is None or len(text) < MIN_BYTES_FOR_ARRAYS:
         return None
-    separator, searched = b"," + common[0], text[start:SEARCHED_BYTES]
-    parts = searched.split(separator, index)
-    if len(parts) <= index:
-        return None
-    comma = len(searched) - len(parts[-1]) - len(separator)
-    return start + comma + 1 if len(_skim_elements(searched[:comma] + b"]")) == index else None
+    separator, position, passed = b"," + common[0], start + 1, 0
+    for _ in range(MAX_LEAPS):
+        remaining = index - passed
+        # A leap falls a little short, because the text after the array may have the separator too.
+        count = min(remaining - 1 - remaining // 8, LEAP_GROWTH * passed)
+        aim = position + count * (position - start) // max(1, passed)
+        if (comma := text.find(separator, aim, SEARCHED_BYTES)) < 0:
+            comma = text.rfind(separator, position, SEARCHED_BYTES)
+        if comma <= position:
+            return None
+        elements = _skim_elements(b"".join((b"[", memoryview(text)[position:comma], b"]")))
+        if len(elements) >= remaining:
+            return position + sum(map(len, elements[:remaining])) + remaining
+        position, passed = comma + 1, passed + len(elements)
+    return None
