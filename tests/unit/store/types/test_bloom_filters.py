@@ -18,6 +18,7 @@ from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
 from comity.store.types.bloom_filters import DATA_TYPE, scalable
 from comity.store.types.bloom_filters.commands import MAX_ITEM_BYTES, MAX_ITEMS
 from comity.store.types.bloom_filters.header import MAX_FILTER_BYTES, PAGE_BYTES, SCALING, Header, new_layer
+from comity.store.types.strings.hyperloglogs import murmur
 from comity.store.values.pages import Pages, read_bytes
 from comity.store.values.rows import Rows
 from comity.store.values.value import BLOOM_FILTER, new_value
@@ -152,6 +153,38 @@ def test_header_and_bits_equal_those_of_redisbloom(options, count, digest):
     call(replica, f"BF.RESERVE k {options}")
     call(replica, "BF.MADD k", *[item * (number % 5) for number, item in enumerate(items(count))])
     assert hashlib.sha256(b"".join(data for _, data in chunks(replica, "k"))).hexdigest()[:16] == digest
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_replies_and_bits_equal_those_of_a_set_of_positions_for_each_layer(seed):
+    rng, replica = random.Random(seed), Replica(Log())
+    capacity = rng.choice([1, 20, 10_000])
+    call(replica, f"BF.RESERVE k 0.2 {capacity}")
+    layers = [(new_layer(capacity, 0.1), set(), [])]
+
+    def positions(layer, item):
+        first = murmur(item, 0xC6A4A7935BD1E995)
+        return {(first + number * murmur(item, first)) % 2**64 % layer.bits for number in range(layer.hashes)}
+
+    def add(item):
+        if any(positions(layer, item) <= bits for layer, bits, _ in layers):
+            return 0
+        if len(layers[-1][2]) == (last := layers[-1][0]).capacity:
+            layers.append((new_layer(2 * last.capacity, last.error_rate / 2), set(), []))
+        last, bits, added = layers[-1]
+        bits |= positions(last, item)
+        added.append(item)
+        return 1
+
+    for _ in range(40):
+        batch = [rng.randbytes(rng.randrange(12)) for _ in range(rng.randint(1, 9))]
+        assert call(replica, "BF.ADD k", batch[0]) == add(batch[0])
+        assert call(replica, "BF.MADD k", *batch) == list(map(add, batch))
+        if rng.random() < 0.2:
+            replica.flush()
+    header = Header(SCALING, 2, [layer._replace(items=len(added)) for layer, _, added in layers])
+    arrays = [sum(1 << at for at in bits).to_bytes(layer.size_bytes, "little") for layer, bits, _ in layers]
+    assert [data for _, data in chunks(replica, "k")] == [header.encode(), *arrays]
 
 
 def test_sizes_ignore_the_decimal_context_of_an_embedding_program():
