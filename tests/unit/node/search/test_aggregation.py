@@ -9,7 +9,7 @@ from tests.support.searching import CREATE, cluster_with_index, keys
 
 from comity.node.runtime.request_memory import Use
 from comity.node.search import aggregation, cursors, runner
-from comity.store.search import selection
+from comity.store.search import effort, selection
 from comity.store.search.aggregation import budget, feed
 
 NOT_FOUND = "Cursor not found"
@@ -208,6 +208,15 @@ def test_batch_of_costly_rows_ends_before_the_limit_on_a_search(monkeypatch):
     assert client("CONFIG SET comity-command-elements 1000") == OK
     reply = client("FT.AGGREGATE i * LOAD 3 $.n[?(@=~'1')] AS n GROUPBY 0 REDUCE SUM 1 n AS s")
     assert reply == [1, [b"s", b"100"]]
+
+
+@pytest.mark.slow
+def test_large_batch_lists_no_more_keys_than_the_limit_on_a_search_allows(monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr(effort, "EFFORT_PER_ELEMENT", 3)
+    _, client = cluster_with_index(nodes=1, documents=3200)
+    assert client("CONFIG SET comity-command-elements 1000") == OK
+    assert client("FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0 AS c", 5000) == [1, [b"c", b"3200"]]
 
 
 @pytest.mark.slow

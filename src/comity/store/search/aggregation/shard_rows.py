@@ -73,12 +73,13 @@ def read_rows(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statistics | None) -> Batch:
     effort, nearest = visible.selector.effort, search.nearest
+    max_rows = min(wanted.max_rows, 1 + effort.remaining // LOOKUP)  # Listing keys takes effort too.
     unranked = search._replace(has_content=False, is_ranked=False, with_scores=False)
     hits = ShardSearch(visible, unranked._replace(count=nearest.count if nearest else 0))
     if nearest is None:
         window, end = _window(visible.selector, search, wanted)
         matching = visible.matching(search.condition, search.only_keys, window)
-        keys = _keys_from(matching, wanted.first_key, wanted.max_rows + 1, effort)
+        keys = _keys_from(matching, wanted.first_key, max_rows + 1, effort)
         page = Page(State.READY, keys=keys if end is None else keys[: bisect_left(keys, end)])
     else:
         page, end = hits.page(None), None
@@ -91,7 +92,7 @@ def _batch(visible: Visible, search: Search, wanted: Wanted, statistics: Statist
             measures[column.slot] = Ranker(visible, search, statistics).score
     batch = Batch(State.READY, distances=page.distances, next_key=end)
     if page.keys:
-        keys = page.keys if nearest else page.keys[: wanted.max_rows]
+        keys = page.keys if nearest else page.keys[:max_rows]
         rows = Loader(visible, wanted.columns, search.dialect).rows(keys)
         if measures:
             rows = map(partial(_measured, measures), keys, rows)
