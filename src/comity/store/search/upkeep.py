@@ -242,7 +242,8 @@ class Upkeep:
             if old_tree is not None and old_record is not None and old_tree is not tree:
                 old_tree.drop(key)
             tree.put(key, record)
-            work += self._replace_entries(key, old_record, self._stored_entries(key, old_record), entries)
+            old = self._stored_entries(key, old_record, (indexed, entries))
+            work += self._replace_entries(key, old_record, old, entries)
         if not indexed.values:
             self._note_failure(key, value)
         for field, vector in vectors.items():
@@ -289,11 +290,17 @@ class Upkeep:
             shared.entries[form] = self._entries_of(key, indexed)
         return shared.entries[form]
 
-    def _stored_entries(self, key: bytes, record: bytes | None) -> _Entries:
+    def _stored_entries(
+        self, key: bytes, record: bytes | None, new: tuple[Indexed, _Entries] | None = None
+    ) -> _Entries:
+        """Return the entries for a record. Those for words are taken from a `new` one with the same texts."""
         if record is None:
             return _NO_ENTRIES
         self._announce(len(record))
-        return self._entries_of(key, decode_indexed(record))
+        old, weights = decode_indexed(record), self._weights
+        if new and new[1].words and old.values and all(old.values[at] == new[0].values[at] for at in weights):
+            return new[1]._replace(terms=prefixes_of(self.index.definition, old, weights))
+        return self._entries_of(key, old)
 
     def _extract(
         self, value: Value, source: Source, old_record: bytes | None, max_visits: float
@@ -366,9 +373,9 @@ class Upkeep:
             old_prefixes = old.terms | old.ranking
             gone, prefixes = old_prefixes - prefixes, prefixes - old_prefixes
             _note(self._removed, self._added, {prefix + key for prefix in gone})
-            lost = {prefix + key: None for prefix in old.words if prefix not in words}
+            lost = {prefix + key: None for prefix in old.words.keys() - words.keys()}
             self._postings |= lost
-            words = {prefix: each for prefix, each in words.items() if each != old.words.get(prefix)}
+            words = {} if words is old.words else dict(words.items() - old.words.items())
             work = len(old_record) // BYTES_PER_VISIT + TERM_VISITS * (len(gone) + len(lost)) + 1
         _note(self._added, self._removed, {prefix + key for prefix in prefixes})
         self._postings |= {prefix + key: each for prefix, each in words.items()}

@@ -22,13 +22,17 @@ PLACES = 32
 ALL_PLACES = (1 << PLACES) - 1
 FREQUENCY_SHIFT, PEAK_SHIFT, LENGTH_SHIFT = 32, 41, 50
 MAX_FREQUENCY, MAX_LENGTH = (1 << 9) - 1, (1 << 14) - 1
+LENGTH_DIGITS = 6
+"""A length is rounded down to this many binary digits, so that adding to a long text changes few postings."""
 
 
 def postings_of(fields: Iterable[int], values: Sequence[Any], frequencies: Frequencies) -> dict[bytes, int]:
     """Return a document's postings in the searchable TEXT `fields`, by the prefixes of their entries."""
     if not frequencies.peak:
         return {}
-    norms = min(frequencies.length, MAX_LENGTH) << LENGTH_SHIFT
+    length = min(frequencies.length, MAX_LENGTH)
+    dropped = max(0, length.bit_length() - LENGTH_DIGITS)
+    norms = length >> dropped << dropped << LENGTH_SHIFT
     norms |= min(frequencies.peak, MAX_FREQUENCY) << PEAK_SHIFT
     by_term = {
         term: norms | (count if count < MAX_FREQUENCY else MAX_FREQUENCY) << FREQUENCY_SHIFT  # noqa: FURB136
