@@ -156,12 +156,20 @@ def test_the_best_matches_of_words_cost_a_fraction_of_scoring_all(monkeypatch):
     monkeypatch.setattr(Effort, "charge", lambda effort: spent.append(effort.spent))
     words = [*WORDS, *(f"w{n}" for n in range(30))]
     documents = [
-        [b"HSET", b"%d" % n, b"body", " ".join(rng.choices(words, k=30)).encode()] for n in range(600)
+        [
+            b"HSET",
+            b"%d" % n,
+            b"t",
+            b"%c" % b"xyz"[n % 3],
+            b"body",
+            " ".join(rng.choices(words, k=30)).encode(),
+        ]
+        for n in range(600)
     ]
     old, new = (Shards(schema("HASH", 1), cluster_format=number) for number in (16, 17))
     old.write(documents)
     new.write(documents)
-    for query in ("lamps", "red|oak|tea", "red desk", "la*", "oak @n:[0 9]|desk"):
+    for query in ("lamps", "red|oak|tea", "red desk", "la*", "@t:{x|y}"):
         args = search_words(query, "WITHSCORES NOCONTENT LIMIT 0 3")
         assert old.search(args) == new.search(args)
         assert spent[-1] < spent[-2] / 3, query

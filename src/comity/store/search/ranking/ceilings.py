@@ -18,7 +18,7 @@ from comity.store.search import terms
 from comity.store.search.key_sets import KeySet, Listed, Run, in_order, listed
 from comity.store.search.query import Clause, Pattern, Term
 from comity.store.search.ranking import postings
-from comity.store.search.ranking.clauses import clauses_in
+from comity.store.search.ranking.clauses import clauses_in, has_words
 from comity.store.search.ranking.evidence import of_other
 from comity.store.search.ranking.frequencies import Frequencies, text_weights
 from comity.store.search.ranking.plan import Planner
@@ -68,6 +68,17 @@ class Ceilings:
         self.clauses = list(clauses_in(clause))
         self.entries = {id(each): self._entries(each) for each in self.clauses if each.terms}
         """For each word or expansion, the (text, field) of all that it stands for, highest first."""
+        self.peaks = [] if has_words(clause, self.text_fields) else list(self._peaks())
+        """For a query without words, the documents with each peak."""
+
+    def _peaks(self) -> Iterator[tuple[int, Run]]:
+        tree = self.selector.index.terms
+        start, stop = self.selector.positions(terms.field_span(terms.PEAK_FIELD))
+        while start < stop:
+            entry, _ = tree.at(start)
+            run = self.selector.run_in(tree, entry[: terms.NUMBER_PREFIX_BYTES])
+            yield int(terms.split_number(entry)[0]), run
+            start += len(run)
 
     def _entries(self, clause: Clause) -> list[tuple[bytes, int]]:
         found = {(text, term.field) for term in clause.terms for text in self.selector.texts(term)}
@@ -111,6 +122,13 @@ class _Block:
             known[holders.at] |= holders.postings
         self._length = (known >> postings.LENGTH_SHIFT).astype(np.int64)
         self._peak = (known >> postings.PEAK_SHIFT & postings.MAX_FREQUENCY).astype(np.int64)
+        for peak, run in query.peaks:
+            at = self._at(run.entries_near(keys)[0])
+            self._peak[at[at >= 0]] = peak
+
+    def _at(self, keys: list[bytes]) -> NDArray[np.intp]:
+        """Return the position of each key, or -1."""
+        return np.fromiter(map(self._positions.get, keys, repeat(-1)), np.intp, len(keys))
 
     def _zeros[Number: np.generic](self, kind: type[Number]) -> NDArray[Number]:
         return np.zeros(len(self._keys), kind)
@@ -121,7 +139,7 @@ class _Block:
         if not (run := selector.run_in(tree, terms.text_prefix(field, text))):
             return None
         keys, values = run.entries_near(self._keys)
-        at = np.fromiter(map(self._positions.get, keys, repeat(-1)), np.intp, len(keys))
+        at = self._at(keys)
         found = np.fromiter(values if is_word else repeat(0), np.uint64, len(keys))
         is_wanted = at >= 0
         return _Holders(text, at[is_wanted], found[is_wanted])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import replace
 
 from comity.store.search.options import unsupported
@@ -18,6 +18,11 @@ def clauses_in(clause: Clause) -> Iterator[Clause]:
     while pending:
         yield (clause := pending.pop())
         pending += clause.parts
+
+
+def has_words(clause: Clause, text_fields: Container[int]) -> bool:
+    """Return whether a clause scores any words, as opposed to only tags and other conditions."""
+    return any(each.terms and each.terms[0].field in text_fields for each in clauses_in(clause))
 
 
 def scored_clause(search: Search) -> Clause:
