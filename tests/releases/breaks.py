@@ -253,6 +253,14 @@ BREAKS = [
             "leader_whose_callback_fails_keeps_the_lead_and_says_so",
         ),
     ),
+    Break(
+        "A lock's waiters are served in order",
+        "Its holder no longer pauses",
+        tests=released(
+            "blocks/coordination/test_locks_and_elections.py",
+            "acquire_pauses_only_if_it_leaves_no_gaps_and_may_wait[0-None-2]",
+        ),
+    ),
     Break("No two processes share a node ID", "Create it after the fork"),
     Break(
         "A history that passes could have failed",
