@@ -6,6 +6,7 @@ import pytest
 from tests.releases.old_sources import LAST, files_of
 from tests.support.lease_cluster import DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
 
+from comity.blocks import SimulatedCluster
 from comity.client import leases
 
 pytestmark = pytest.mark.slow
@@ -77,6 +78,15 @@ def test_lease_sends_only_scripts_and_asks_mget_for_the_holders(old):
             node.call("PERSIST {job}.0")  # Without a TTL, the waiter makes its shortest pauses.
             assert not module.Lease(client, "job").acquire(timeout_s=0.1)
             assert lease.holders() == ["a"]
+
+
+def test_waiter_notices_a_release_by_the_other_version(modules):
+    cluster = SimulatedCluster(1)
+    client = cluster.client(1)
+    holder, waiter = (each.Lease(client, "job", lease_s=600) for each in modules)
+    holder.acquire()
+    client.runtime.world.after(10**9, client.runtime.spawn, holder._release())
+    assert waiter.acquire(1.6)
 
 
 def test_client_may_be_set_or_replaced_later(old):

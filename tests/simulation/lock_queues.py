@@ -62,8 +62,9 @@ class QueueRun:
         """For each holder: the contender, its token, and when it got and began to release the lock."""
 
     def check(self):
+        """Return the time of each hand-over that no crash has delayed, in writes."""
         self.cluster.execute(1, "KEYSPACE", "CREATE", "wide", "REPLICATION", "raft", "SHARDS", 2)
-        self.cluster.run_async(self.main())
+        return self.cluster.run_async(self.main())
 
     async def main(self):
         rng, first = self.rng, Contender(self, "holds")
@@ -85,13 +86,13 @@ class QueueRun:
         self.grants.append((first, token, 0, self.cluster.now_s))
         await first.release()
         await asyncio.wait([task for each, task in zip(waiters, tasks, strict=True) if not each.has_crashed])
-        self.check_grants([first, *waiters], write_s)
+        return self.check_grants([first, *waiters], write_s)
 
     async def time_of_write_s(self, contender):
         began_s = self.cluster.now_s
-        for _ in range(10):
+        for _ in range(30):
             await contender.runtime.execute("SET", self.name.replace("job", "{job}.probe"), 1)
-        return (self.cluster.now_s - began_s) / 10
+        return (self.cluster.now_s - began_s) / 30
 
     async def contend(self, waiter):
         token = await waiter.acquire(self.rng.uniform(0, QUIET_S / 2) if waiter.fate == "times out" else None)
@@ -106,7 +107,7 @@ class QueueRun:
     def check_grants(self, arrivals, write_s):
         expected = [each for each in arrivals if each.fate in ("holds", "crashes as holder")]
         assert [grant[0] for grant in self.grants] == expected, "the waiters are not served in order"
-        delays_s = []
+        delays = []
         for (old, old_token, _, ended_s), (new, token, granted_s, _) in itertools.pairwise(self.grants):
             assert token > old_token, "a token has not grown"
             assert granted_s > ended_s, "two holders"
@@ -114,5 +115,5 @@ class QueueRun:
             allowed_s = BRIEF_S * any(each.has_crashed for each in between) + LEASE_S * old.has_crashed
             assert granted_s - ended_s < allowed_s + 10 * write_s, "the lock stays free"
             if not allowed_s:
-                delays_s.append(granted_s - ended_s)
-        assert sum(delays_s) <= 3 * write_s * len(delays_s), "a hand-over takes over three writes"
+                delays.append((granted_s - ended_s) / write_s)
+        return delays

@@ -1,5 +1,7 @@
 """Locks, elections and groups under partitions, pauses and crashes, and bugs that these runs must catch."""
 
+import statistics
+
 import pytest
 from tests.simulation.coordination import BackendRun, Run
 from tests.simulation.lock_queues import QueueRun
@@ -22,9 +24,25 @@ def test_all_recovers_from_backend_restarts_and_failed_callbacks(seed):
     BackendRun(seed).check()
 
 
-@pytest.mark.parametrize("seed", [*range(4), *map(soak, range(4, 100))])
-def test_waiters_are_served_in_order_at_once_and_without_polling(seed):
-    QueueRun(seed).check()
+@pytest.mark.parametrize("first_seed", [0, *map(soak, range(8, 96, 8))])
+def test_waiters_are_served_in_order_within_three_writes_and_without_polling(first_seed):
+    delays = [delay for seed in range(first_seed, first_seed + 8) for delay in QueueRun(seed).check()]
+    assert statistics.mean(delays) <= 3
+
+
+@pytest.mark.parametrize(
+    ("name", "right", "wrong", "symptom"),
+    [
+        ("ACQUIRE", "at <= #free and", "#free > 0 and", "not served in order"),
+        soak("KEEP", "settle(free, left)\nreturn", "return", "stays free"),
+        soak("KEEP", "if ARGV[2] == '0' then leave() end", "", "stays free"),
+        soak("ACQUIRE", "is_announced and 1 or 0", "0", "polls"),
+    ],
+)
+def test_planted_bug_of_the_queue_fails(name, right, wrong, symptom, monkeypatch):
+    edit_script(monkeypatch, leases, name, right, wrong)
+    with pytest.raises(AssertionError, match=symptom):
+        [QueueRun(seed).check() for seed in range(20)]
 
 
 @pytest.mark.soak

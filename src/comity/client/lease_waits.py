@@ -22,8 +22,7 @@ from comity.client.runtimes import PATIENCE_S, Flag, Runtime, is_transient
 
 PAUSE_S = 0.02, 0.25
 """The minimum and maximum pause before a request is repeated."""
-_POLL_STEP_S = 0.005
-"""The shortest pause of a waiter that polls, for itself and for each waiter ahead of it."""
+_MIN_POLL_S = 0.005
 _BLOCK_S = 0.5, 10.0
 """The minimum and maximum timeout of a blocking read."""
 _DEFAULT_SOCKET_TIMEOUT_S = 5.0
@@ -61,7 +60,8 @@ class Place:
         """Whether a request of unknown outcome may have taken a slot, or may still do so."""
         self.is_resting = False
         self._runtime, self._check_s = runtime, check_s
-        self._moved_s = runtime.now_s()
+        self._began_s = self._moved_s = runtime.now_s()
+        self._most_ahead = 0
         self._woken = runtime.flag()
 
     def begin_request(self) -> None:
@@ -72,7 +72,7 @@ class Place:
         """Record the reply to a request."""
         if refusal.ahead != self.refusal.ahead:
             self._moved_s = self._runtime.now_s()
-        self.refusal = refusal
+        self.refusal, self._most_ahead = refusal, max(self._most_ahead, refusal.ahead)
         self.listener.shorten_wait(self, max(refusal.left_ms / 1000, PAUSE_S[0]))
 
     def wake(self) -> None:
@@ -85,9 +85,7 @@ class Place:
         Even a waiter that will be called looks now and then, because nobody announces a deleted slot.
         """
         runtime = self._runtime
-        began_s = runtime.now_s()
-        pause_s = max(_POLL_STEP_S * (self.refusal.ahead + 1), (began_s - self._moved_s) / 2)
-        pause_s = min(pause_s, PAUSE_S[1]) * runtime.uniform(0.5, 1)
+        began_s, pause_s = runtime.now_s(), self._poll_pause_s()
         self.is_resting = True
         while True:
             self._woken = woken = runtime.flag()
@@ -102,6 +100,13 @@ class Place:
             self.due_s = -math.inf  # A timer may be slightly early.
         self.is_resting = False
         return max(began_s, end_s) < until_s and not stop.is_set()
+
+    def _poll_pause_s(self) -> float:
+        """Return a pause that ends before this waiter's turn, if the queue keeps its pace."""
+        now_s, ahead = self._runtime.now_s(), self.refusal.ahead
+        turn_s = max(_MIN_POLL_S, (now_s - self._began_s) / (self._most_ahead - ahead + 1))
+        pause_s = max(_MIN_POLL_S, (now_s - self._moved_s) / 2, ahead * turn_s)
+        return min(pause_s, PAUSE_S[1]) * self._runtime.uniform(0.5, 1)
 
 
 class Listener:
