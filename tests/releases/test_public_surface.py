@@ -20,7 +20,7 @@ from tests.releases.surface import (
     signatures,
 )
 
-from comity.observe.metrics import ERROR_CODES
+from comity.observe.error_codes import ERROR_CODES
 
 BASELINE = json.loads((Path(__file__).parent / "surface" / "baselines" / f"{LAST}.json").read_text())
 STATIC_PARTS = {"python": python_names, "cli": command_line, "settings": settings, "emitted": emitted_names}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import resource
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from copy import copy
 from functools import cache
 from typing import Any, Protocol
@@ -18,6 +18,7 @@ from prometheus_client.core import (
 
 from comity.observe.absence import CAUSES
 from comity.observe.background_tasks import BACKGROUND_TASKS
+from comity.observe.error_codes import ERROR_CODES, by_known_code
 from comity.observe.integrity import IntegrityStatus
 from comity.observe.refusals import Refusal
 from comity.system.calls import peak_resident_bytes, resident_bytes
@@ -29,30 +30,6 @@ SAMPLES_PER_PART = 256
 """Formatting this many samples takes a few milliseconds."""
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
-# fmt: off
-ERROR_CODES = (
-    "BADCURSOR", "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "FAILED",
-    "INDETERMINATE", "INVALIDOBJ", "LOADING", "MISCONF", "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO",
-    "NOQUORUM", "NOSCRIPT", "NOTBUSY", "OOM", "READONLY", "REPLACED", "TRYAGAIN", "UNBLOCKED", "WRONGPASS",
-    "WRONGTYPE",
-)
-# fmt: on
-"""The error codes whose counters start at 0. `rate` misses the events that create a series."""
-
-
-def known_code(word: str) -> str:
-    """Return an error's first word if it is one of comity's codes, and otherwise ERR. A script can begin an
-    error with any word, such as a key.
-    """
-    return word if word in ERROR_CODES else "ERR"
-
-
-def by_known_code(counts: Mapping[str, int]) -> dict[str, int]:
-    """Add up counts by the first word of an error to counts by `known_code`."""
-    totals: dict[str, int] = {}
-    for word, count in counts.items():
-        totals[known_code(word)] = totals.get(known_code(word), 0) + count
-    return totals
 
 
 class _Histogram(Protocol):

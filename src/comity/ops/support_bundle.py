@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.status.redaction import hide_data
-from comity.observe.metrics import known_code
+from comity.observe.error_codes import known_code
 from comity.ops.node_status import NodeStatus
 from comity.ops.redis_connection import connect, explain_error
 from comity.security.visibility import visible_diagnostics

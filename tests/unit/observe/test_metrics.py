@@ -11,7 +11,8 @@ from tests.support.monitoring_files import FOLDER, grafana_queries
 
 from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S
 from comity.node.runtime.messages.core import Verdict
-from comity.observe.metrics import ERROR_CODES, render, render_parts
+from comity.observe.error_codes import ERROR_CODES
+from comity.observe.metrics import render, render_parts
 
 
 def samples(cluster: Cluster, node: int = 1) -> dict[str, float]:

@@ -13,7 +13,7 @@ from comity.node.clients.command_info import without_once
 from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.node.clients.own_traffic import HANDSHAKE_SUBCOMMANDS
 from comity.node.clients.wording import reworded
-from comity.observe.metrics import known_code
+from comity.observe.error_codes import known_code
 from comity.security.names import SUBCOMMANDS, UNIMPLEMENTED
 from comity.store.command_table import INTERNAL, TABLE
 

@@ -8,7 +8,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.clients.traffic import TrafficMeter
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, subcommand
-from comity.observe.metrics import by_known_code
+from comity.observe.error_codes import by_known_code
 from comity.security.visibility import reads_all_keys
 
 ALWAYS_ZERO_COUNTERS = (

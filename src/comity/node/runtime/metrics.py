@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field, fields
 from functools import partial
 
-from comity.observe.metrics import ERROR_CODES
+from comity.observe.error_codes import ERROR_CODES
 
 BUCKETS_NS = (*(50_000 << power for power in range(12)), 500_000_000, 1_000_000_000, 5_000_000_000)
 """The upper bounds of the latency buckets, in nanoseconds. One more bucket counts all slower values."""

@@ -53,8 +53,8 @@ from comity.observe.cluster_view import (
     ShardView,
     split_alert_name,
 )
+from comity.observe.error_codes import by_known_code
 from comity.observe.messages import message_of
-from comity.observe.metrics import by_known_code
 from comity.observe.status import Addresses
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError

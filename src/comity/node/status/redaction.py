@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.formats.escaping import TRUNCATION_MARK, unescape
 from comity.node.clients.descriptions import GAP
-from comity.observe.metrics import by_known_code, known_code
+from comity.observe.error_codes import by_known_code, known_code
 from comity.security.rights import Permissions
 from comity.security.visibility import HIDDEN, visible_command, visible_diagnostics
 from comity.store.command_table import TABLE
