@@ -264,7 +264,7 @@ def test_seeds_catch_a_write_that_ignores_its_fence(program, monkeypatch):
 
 
 def test_seeds_catch_a_lock_that_is_granted_while_it_is_held(program, monkeypatch):
-    assert "if not free then" in leases.ACQUIRE
-    mutant = leases.ACQUIRE.replace("if not free then", "free = KEYS[2] if not free then")
+    assert "if slot then" in leases.ACQUIRE
+    mutant = leases.ACQUIRE.replace("if slot then", "slot = KEYS[3] if slot then")
     monkeypatch.setattr(leases, "ACQUIRE", mutant)
     assert any(evidence_against("two holders", program))
