@@ -17,25 +17,25 @@ NODE = {
     "comity.simulator",
     *("lupa", "numpy", "rocksdict"),
 }
-COMMAND_TABLE = {"comity.store.command_table"}
-"""It loads every data type."""
+HEAVY = {"comity.store.command_table", "prometheus_client"}
+"""The command table loads every data type."""
 
 UNWANTED = {
-    "--help": NODE | COMMAND_TABLE | {"redis"},
-    "manual --search lock": NODE | COMMAND_TABLE | {"redis"},
-    "audit --help": NODE | COMMAND_TABLE,
-    "alerts": NODE | COMMAND_TABLE,
-    "cli GET a": NODE | COMMAND_TABLE,
-    "config get": NODE | COMMAND_TABLE,
-    "keyspace list": NODE | COMMAND_TABLE,
-    "logs": NODE | COMMAND_TABLE,
-    "member list": NODE | COMMAND_TABLE,
-    "shards": NODE | COMMAND_TABLE,
-    "status": NODE | COMMAND_TABLE,
-    "top --once": NODE | COMMAND_TABLE,
-    "trace GET a": NODE | COMMAND_TABLE,
-    "upgrade status": NODE | COMMAND_TABLE,
-    "user list": NODE | COMMAND_TABLE,
+    "--help": NODE | HEAVY | {"redis"},
+    "manual --search lock": NODE | HEAVY | {"redis"},
+    "audit --help": NODE | HEAVY,
+    "alerts": NODE | HEAVY,
+    "cli GET a": NODE | HEAVY,
+    "config get": NODE | HEAVY,
+    "keyspace list": NODE | HEAVY,
+    "logs": NODE | HEAVY,
+    "member list": NODE | HEAVY,
+    "shards": NODE | HEAVY,
+    "status": NODE | HEAVY,
+    "top --once": NODE | HEAVY,
+    "trace GET a": NODE | HEAVY,
+    "upgrade status": NODE | HEAVY,
+    "user list": NODE | HEAVY,
     # These check ACL rules or list commands.
     "debug bundle": NODE,
     "doctor": NODE,

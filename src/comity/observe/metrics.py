@@ -39,7 +39,7 @@ class _Histogram(Protocol):
 
 
 def render(host: Any, frames_dropped: int = 0, links_refused: int = 0) -> str:
-    """Return the metrics of a `comity.node.Host` in the Prometheus text format.
+    """Return the metrics of a `comity.node.host.Host` in the Prometheus text format.
 
     `frames_dropped` and `links_refused` are counted by the I/O driver, not by the host.
     """

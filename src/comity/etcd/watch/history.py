@@ -11,6 +11,7 @@ from aetcd.rpc import rpc_pb2 as pb
 
 from comity.etcd import errors
 from comity.etcd.link import Link
+from comity.etcd.ranges import fill_key_value
 from comity.etcd.watch.index import UNBOUNDED
 from comity.etcd.wire.calls import CallError, Code
 
@@ -32,13 +33,6 @@ async def in_turns[T](items: list[T]) -> AsyncIterator[list[T]]:
         yield items[start : start + ITEMS_PER_TURN]
 
 
-def _key_value(row: list[Any]) -> kv_pb2.KeyValue:
-    key, value, created, modified, version, lease = row[:6]
-    return kv_pb2.KeyValue(
-        key=key, value=value, create_revision=created, mod_revision=modified, version=version, lease=lease
-    )
-
-
 class Change:
     """A put or a deletion, from a row of `REV.EVENTS`."""
 
@@ -57,12 +51,12 @@ class Change:
         """Return the event as a field of a `WatchResponse`, to be appended to the response's encoding."""
         with_previous = with_previous and len(self._row) > 6
         if not self._encodings[with_previous]:
-            event = kv_pb2.Event(
-                type=kv_pb2.Event.DELETE if self.is_deletion else kv_pb2.Event.PUT,
-                kv=_key_value(self._row),
-                prev_kv=_key_value(self._row[6]) if with_previous else None,
-            )
-            self._encodings[with_previous] = pb.WatchResponse(events=[event]).SerializeToString()
+            response = pb.WatchResponse()
+            event = response.events.add(type=kv_pb2.Event.DELETE if self.is_deletion else kv_pb2.Event.PUT)
+            fill_key_value(event.kv, self._row[:6])
+            if with_previous:
+                fill_key_value(event.prev_kv, self._row[6])
+            self._encodings[with_previous] = response.SerializeToString()
         return self._encodings[with_previous]
 
 

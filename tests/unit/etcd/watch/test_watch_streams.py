@@ -138,8 +138,8 @@ def test_large_deletion_delays_only_the_watchers_of_its_keys(scenario):
 
 
 def test_current_watchers_share_one_read_and_one_encoding(scenario, monkeypatch):
-    encoded, encode = [], history._key_value
-    monkeypatch.setattr(history, "_key_value", lambda row: encoded.append(row) or encode(row))
+    encoded, encode = [], history.fill_key_value
+    monkeypatch.setattr(history, "fill_key_value", lambda kv, row: encoded.append(row) or encode(kv, row))
 
     async def steps(store, watches):
         streams = [Stream(watches) for _ in range(3)]

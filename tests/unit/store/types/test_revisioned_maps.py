@@ -11,6 +11,7 @@ from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.store.types.revisioned import events, transactions
 from comity.store.types.revisioned.leases import MAX_STEP_MS
 from comity.store.types.revisioned.versions import STEP_NAMES
+from comity.store.values.rows import Rows
 
 
 @pytest.fixture
@@ -272,3 +273,12 @@ def test_events_of_a_span_skip_the_rest_of_a_large_deletion(call, monkeypatch):
     _, through, cursor, found = call(f'EVENTS {deleted} NAME n0120 PREFIX CURSOR ""')
     assert (through, cursor) == (deleted + 1, b"")
     assert [each[0] for each in found] == [b"n0120%d" % at for at in (*range(10), 3)]
+
+
+def test_range_loads_a_node_once_for_all_its_values(call, monkeypatch):
+    names = [b"n%03d" % at for at in range(600)]
+    call("MPUT", *[word for name in random.Random(1).sample(names, 600) for word in (name, name * 20)])
+    loaded, load = [], Rows.load
+    monkeypatch.setattr(Rows, "load", lambda rows, number: loaded.append(number) or load(rows, number))
+    assert [row[:2] for row in call("RANGE n PREFIX")[4]] == [[name, name * 20] for name in names]
+    assert 0 < len(loaded) < 100
