@@ -33,7 +33,7 @@ MODULES = {
         node/control/identities node/control/gateway_roles node/groups/directory_checks
         node/runtime/own_state""",
     "Library's locks": """blocks/coordination/locks blocks/coordination/election blocks/coordination/turns
-        blocks/coordination/deadlines client/leases""",
+        blocks/coordination/deadlines client/lease*""",
     "Storage and repair": """store/engines/* store/values/* node/repair/* server/disk/datadir
         server/disk/repair_files server/disk/start_files""",
     "Routing, flushes": """node/groups/proxy node/groups/router node/groups/routing_table node/groups/factory

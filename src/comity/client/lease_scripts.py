@@ -49,7 +49,7 @@ _QUEUE = f"""
 local WIDTH, MUTE = 74, '----------------'
 local queue = redis.call('GET', KEYS[1]) or ''
 local stored, id, calls, listeners = queue, string.sub(ARGV[1], 1, 16), {{}}, {{}}
-local ttl, now, is_news, has_dropped = 0, 0, false, false
+local ttl, now, is_news, has_dropped, is_lost = 0, 0, false, false, false
 if queue ~= '' then
   ttl = redis.call('PTTL', KEYS[1])
   now = redis.call('PEXPIRETIME', KEYS[1]) - ttl
@@ -134,7 +134,7 @@ local function settle(free, left)
   if queue == '' then
     if stored ~= '' then redis.call('PEXPIRE', KEYS[1], 0) end
   elseif queue ~= stored then
-    redis.pcall('SET', KEYS[1], queue, 'PX', left + 3 * {GRACE_MS})
+    is_lost = not redis.pcall('SET', KEYS[1], queue, 'PX', left + 3 * {GRACE_MS}).ok
   elseif ttl < left + 2 * {GRACE_MS} then
     redis.call('PEXPIRE', KEYS[1], left + 3 * {GRACE_MS})
   end
@@ -207,7 +207,7 @@ elseif ARGV[5] ~= '' then
 end
 left = settle(#free, left)
 if not own then return {{0, highest, left, 0, 0, 0, 0}} end
-is_announced = is_announced and (position(MUTE) or at + 1) > at
+is_announced = is_announced and not is_lost and (position(MUTE) or at + 1) > at
   and may('XREAD', 'STREAMS', KEYS[1] .. '.0', 0)
 return {{0, highest, left, own.ticket, own.grace, at - 1, is_announced and 1 or 0}}
 """

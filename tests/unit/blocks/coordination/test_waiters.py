@@ -176,3 +176,38 @@ def test_user_who_cannot_call_or_be_called_keeps_its_place_among_others(cluster,
 
     cluster.run_async(main())
     assert served == list(range(6))
+
+
+@pytest.mark.parametrize(("timeout_s", "within_s"), [(None, 6), (2, 2.5)])
+def test_waiter_takes_a_long_lease_whose_key_was_deleted(cluster, timeout_s, within_s):
+    client, granted = cluster.client(1), []
+    Lock(cluster.client(1), "job", lease_s=3600).acquire()
+
+    async def wait():
+        granted.append(await Lock(client, "job", lease_s=3600)._acquire(timeout_s))
+
+    client.runtime.spawn(wait())
+    cluster.run(0.5)
+    client.execute("DEL", "{job}.0")
+    cluster.run(within_s)
+    assert granted == [True]
+
+
+def test_waiter_that_came_while_the_store_was_full_gets_the_lock_promptly(cluster):
+    client, served = cluster.client(1), []
+    with Lock(client, "job", lease_s=600):
+        client.execute("SET", "large", "x" * 200_000)
+        client.execute("CONFIG", "SET", "maxmemory", 100_000)
+        cluster.run(2)
+        queue_up(cluster, served, "a", lease_s=600)
+        client.execute("CONFIG", "SET", "maxmemory", 0)
+        cluster.run(1)
+    cluster.run(0.5)
+    assert served == ["a"]
+
+
+def test_lock_leaves_alone_the_queue_that_it_guards(cluster):
+    client = cluster.client(1)
+    client.execute("RPUSH", "{jobs}.queue", "first")
+    with Lock(client, "{jobs}"):
+        assert client.execute("LPOP", "{jobs}.queue") == b"first"
