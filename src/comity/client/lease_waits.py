@@ -169,13 +169,17 @@ class Listener:
         if not self._places and (ended := self._ended) is not None:
             await ended.wait(timeout_s)
 
+    def is_reading_from(self, pool: object) -> bool:
+        """Return whether a read blocks one of a pool's connections."""
+        return self._pool is pool and self._ended is not None
+
     def _block_s(self) -> float:
         """Return how long a read may block, or 0 if the client has no connection to spare."""
         client = self._client
         if not isinstance(client, redis.Redis | redis.asyncio.Redis):
             return 0 if hasattr(client, "execute_command") else _BLOCK_S[1]
         pool: Any = self._pool
-        readers = sum(each._pool is pool and each._ended is not None for each in _LISTENERS.values())  # noqa: SLF001
+        readers = sum(each.is_reading_from(pool) for each in _LISTENERS.values())
         has_one_connection = client.connection or getattr(client, "single_connection_client", False)
         if has_one_connection or readers * _POOL_SHARE > pool.max_connections:
             return 0
