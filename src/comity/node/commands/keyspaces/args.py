@@ -72,9 +72,13 @@ def parse_mark(words: Mapping[str, str], name: str, cluster_format: int, *, is_c
     return mark
 
 
-def parse_count(text: str, word: str) -> int:
-    """Parse the value of the keyword `word` as a non-negative integer of at most four digits."""
+def parse_count(text: str, word: str, limit: int = 9999) -> int:
+    """Parse the value of the keyword `word` as a non-negative integer of at most four digits. The error for a
+    longer one names `limit`, which the caller enforces if it is lower.
+    """
     # Some characters are digits to isdigit() and not to int().
-    if not (text.isascii() and text.isdigit()) or len(text) > 4:
+    if not (text.isascii() and text.isdigit()):
         raise KeyspaceError(f"{word} is {text!r}; it must be a number")
+    if len(text) > 4:
+        raise KeyspaceError(f"{word} is {text!r}; it must be a number of at most {limit}")
     return int(text)
