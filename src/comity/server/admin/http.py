@@ -159,7 +159,6 @@ class Exchange(asyncio.Protocol):
             ("content-length", str(len(response.body))),
             ("connection", "close"),
             *response.headers,
-            *([("www-authenticate", 'Basic realm="comity"')] if response.status == 401 else []),
         ]
         reason = HTTPStatus(response.status).phrase
         self._write(h11.Response(status_code=response.status, headers=headers, reason=reason))

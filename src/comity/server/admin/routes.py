@@ -46,6 +46,7 @@ from comity.replica import (
 from comity.security.passwords import matches_argon2
 from comity.security.rights import Permissions
 from comity.security.visibility import visible_diagnostics
+from comity.server.admin.dashboard.actions import permitted_actions
 from comity.server.admin.dashboard.pages import pages
 from comity.server.admin.http import (
     HttpServer,
@@ -57,12 +58,13 @@ from comity.server.admin.http import (
 )
 from comity.server.admin.key_browser.exposure import Exposure
 from comity.server.admin.key_browser.routes import KeyBrowser
+from comity.server.admin.logins import LOGOUT_PATH, ask_for_login, authorization_of, log_out
 from comity.server.admin.probes import answer_probe
 from comity.server.admin.rebinding import host_name, may_be_rebound
 from comity.server.admin.turns import AdminTurns
 from comity.server.listener import split_address
 from comity.server.tls import Tls
-from comity.store.command_table import find
+from comity.store.command_table import TABLE
 from comity.system.limits import usable_cpus
 from comity.units import SECOND_NS
 
@@ -96,7 +98,9 @@ class KeyspaceRequest(msgspec.Struct):
 
 
 class AdminRoute(NamedTuple):
-    """An HTTP route. `handler` is None for a static file. The user's ACL must allow `required_command`."""
+    """An HTTP route. `handler` is None for a static file. The user's ACL must allow `required_command`, which
+    is empty if the handler runs a command as that user.
+    """
 
     handler: RouteHandler | None
     methods: tuple[str, ...] = READ_METHODS
@@ -151,21 +155,21 @@ class AdminPort:
             return probe_response
         if not self.driver.host.clients.rate_limiter.allows(request.remote):
             return error_response(403, "your address is not in the comity-allow list")
+        if request.path == LOGOUT_PATH:
+            return log_out(request)
         rights, audit = await self._authenticate(request), self.driver.host.clients.audit
         address = join_address(request.remote, "admin")
         if rights is None:
             self.driver.enter(lambda: audit.record(LOGIN, b"", address, request.path, allowed=False))
-            return error_response(401, "Authentication required (Basic or Bearer).")
-        if "authorization" in request.headers:
+            return ask_for_login(request)
+        if authorization_of(request):
             self._audit_login(rights.name, address)
         route = ROUTES.get(request.path) or (DASHBOARD_ROUTE if request.path in pages() else None)
-        command, *arguments = route.required_command if route is not None else (b"PING",)
-        entry = find(command)
-        assert entry is not None
-        if rights.denial(entry, [command, *arguments]) is not None:
+        required = list(route.required_command) if route is not None else [b"PING"]
+        if required and rights.denial(TABLE[required[0]], required) is not None:
             self.driver.enter(lambda: audit.record(DENIED, rights.name, address, request.path, allowed=False))
             return error_response(
-                403, f"permission denied: this request requires {b' '.join((command, *arguments)).decode()}"
+                403, f"permission denied: this request requires {b' '.join(required).decode()}"
             )
         if rejection := check_browser_request(request, rights.user.nopass, self.allowed_hosts):
             return rejection
@@ -195,7 +199,7 @@ class AdminPort:
     async def _authenticate(self, request: Request) -> Permissions | None:
         """Return the permissions of the request's user, or None if authentication fails."""
         host = self.driver.host
-        kind, _, credentials = request.headers.get("authorization", "").partition(" ")
+        kind, _, credentials = authorization_of(request).partition(" ")
         if not kind:
             default = host.access.users[DEFAULT_USER_NAME]
             return default if default.user.enabled and default.user.nopass else None
@@ -260,8 +264,8 @@ class AdminPort:
     async def cluster(self, request: Request, rights: Permissions) -> Response:
         """Respond with the dashboard's data, including the events after `?since=`.
 
-        The key `user` is non-empty only for a user who logged in with a password, and only then does the page
-        offer changes.
+        The key `user` is non-empty only for a user who logged in with a password, and only then does
+        `permitted` have the changes that the page offers.
         """
         since, status_collector = request.query.removeprefix("since="), self.driver.host.cluster_status
         self.driver.deliver(status_collector.poll_peers)
@@ -273,8 +277,13 @@ class AdminPort:
         status = await self.turns.run(hide_data, status, self._data_rights(request, rights))
         own = await self.turns.run(self.driver.host.status)
         status["verdict"] = await self.turns.run(_verdict, own, status, self._data_rights(request, rights))
-        known = "authorization" in request.headers and not rights.user.nopass
+        known = bool(authorization_of(request)) and not rights.user.nopass
+        status["permitted"] = (
+            await self.turns.run(permitted_actions, rights, status["keyspaces"]) if known else {}
+        )
         user = rights.name.decode(errors="replace") if known else ""
+        groups = status_collector.metadata.catalogue.keyspaces
+        status["shard_names"] = {group.number: name for name, group in groups.items()}
         last_seen_s = self.driver.host.history.last_seen_s()
         for row in status["nodes"]:
             row["last_seen_s"] = last_seen_s.get(row["node"])
@@ -414,7 +423,7 @@ ROUTES = {
     ),
     "/metrics": AdminRoute(AdminPort.metrics, required_command=(b"INFO",)),
     "/members": AdminRoute(AdminPort.members, WRITE_METHODS, (b"KEYSPACE", b"ALTER", b"default")),
-    "/keyspaces": AdminRoute(AdminPort.keyspaces, WRITE_METHODS),
+    "/keyspaces": AdminRoute(AdminPort.keyspaces, WRITE_METHODS, ()),
 }
 
 

@@ -20,6 +20,7 @@ from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER
 from comity.server.admin import http
 from comity.server.admin.http import MAX_BODY_BYTES, Request
+from comity.server.admin.logins import PLACEHOLDER
 from comity.server.admin.routes import ROUTES, AdminPort, check_browser_request
 from comity.server.driver import AsyncioDriver
 from comity.server.listener import bind
@@ -334,5 +335,26 @@ def test_dashboard_data_requires_a_login(path: str) -> None:
         admin.port.driver.host.access.users[DEFAULT_USER_NAME] = cast("Permissions", disabled)
         assert (await admin.request(request(f"GET {path}")))[0] == 401
         assert ROUTES[path].required_command == (b"COMITY.CLUSTER",)
+
+    run(body)
+
+
+@pytest.mark.parametrize(
+    ("path", "headers", "status", "challenge"),
+    [
+        ("/", {}, 401, "Basic"),
+        ("/keys", {"X_Requested_With": "curl"}, 401, "Basic"),
+        ("/cluster", {"X_Requested_With": "dashboard"}, 401, "Bearer"),
+        ("/", {"Authorization": PLACEHOLDER}, 401, "Basic"),
+        ("/logout", {"Authorization": "Bearer valid"}, 401, "Basic"),
+        ("/logout", {"Authorization": PLACEHOLDER}, 200, ""),
+    ],
+)
+def test_logout_accepts_only_credentials_that_open_nothing(path, headers, status, challenge) -> None:
+    async def body(admin: Admin) -> None:
+        disabled = SimpleNamespace(user=SimpleNamespace(enabled=False))
+        admin.port.driver.host.access.users[DEFAULT_USER_NAME] = cast("Permissions", disabled)
+        found, answered, _ = await admin.request(request(f"GET {path}", **headers))
+        assert (found, answered.get("www-authenticate", "").partition(" ")[0]) == (status, challenge)
 
     run(body)

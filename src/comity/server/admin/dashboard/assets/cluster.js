@@ -67,6 +67,7 @@ export function describeShards(cluster) {
     return {
       ...shard,
       keyspace,
+      name: cluster.shard_names[shard.number],
       copies,
       live,
       isUnknown,

@@ -3,6 +3,7 @@
 import { Chart } from "./charts.js";
 import { groupColumns } from "./event_groups.js";
 import { element, formatCount, formatDateTime, patchChildren, styledText, table, zoneName } from "./page.js";
+import { request } from "./requests.js";
 import { eventsIn, metricsFor, parseSamples, slotTimes, valueOf } from "./samples.js";
 
 const RANGES = [[600, "10 min"], [3600, "1 hour"], [21600, "6 hours"], [86400, "24 hours"]];
@@ -51,7 +52,7 @@ export class HistorySection {
     // A coarse sample may begin before the range, and the sample that has an event is taken after it.
     const from = Math.max(0, Math.floor(range.from ?? nowS - range.last) - 120);
     try {
-      const response = await fetch(`${location.origin}/history?from=${from}${range.to ? `&to=${range.to + 30}` : ""}`, { signal: AbortSignal.timeout(10_000) });
+      const response = await request(`/history?from=${from}${range.to ? `&to=${range.to + 30}` : ""}`, 10_000);
       const history = await response.json();
       if (!response.ok) throw new Error(history.error);
       if (range !== this.#range) return;

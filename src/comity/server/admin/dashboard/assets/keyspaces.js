@@ -1,8 +1,9 @@
 // The Keyspaces view, and the page of one keyspace.
 
+import { actionButtons } from "./actions.js";
 import { availabilityText, formatKeys, keyspaceLabel, keyspaceLink, sumOf, underReplicatedText } from "./cluster.js";
 import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
-import { latestVerdicts } from "./problems.js";
+import { latestVerdicts, verifiedSeconds } from "./problems.js";
 import { shardTable } from "./shards.js";
 import { topology } from "./topology.js";
 
@@ -12,7 +13,7 @@ function guaranteeCell(cluster, { name, level }) {
   const [now, checked] = [cluster.at_ms / 1000, verdict.at_s];
   if (!verdict.holds) return [styledText("bad", `${verdict.level}: violated`), element("div", { class: "note" }, `see ${verdict.history}`)];
   return [
-    styledText(now - checked < 60 ? "good" : "warn", `${verdict.level}: verified for ${formatDuration(now - verdict.since_s)}`),
+    styledText(now - checked < 60 ? "good" : "warn", `${verdict.level}: verified for ${formatDuration(verifiedSeconds(verdict))}`),
     element("div", { class: "note" }, `${formatCount(verdict.operations)} operations, checked ${formatDuration(Math.max(0, now - checked))} ago`),
     verdict.unavailable_ms > 0 && element("div", { class: "note" }, styledText("warn", `unavailable for ${formatMilliseconds(verdict.unavailable_ms)}`)),
   ];
@@ -34,15 +35,8 @@ const rateOf = ({ shards }, clusterRates) => shards.reduce((all, { number }) => 
 const shardsOf = (keyspace, shards) => shards.filter((shard) => shard.keyspace === keyspace);
 const hasHeatMap = ({ partition, shards }) => partition === "hash" && shards.length > 1;
 
-function actionButtons({ name, partition, replication, shards }, keyspaceActions) {
-  return element("span", { class: "tools" }, [
-    partition && element("button", { type: "button", onclick: () => keyspaceActions.reshard(name, shards.length) }, "Reshard"),
-    replication === "raft" && name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.transferLeader(name) }, "Transfer leader"),
-    name !== "default" && element("button", { type: "button", onclick: () => keyspaceActions.drop(name) }, "Drop"),
-  ]);
-}
-
-function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
+function keyspaceTable(state) {
+  const { cluster, shards, clusterRates } = state;
   const columns = [
     ["Keyspace", keyspaceLink],
     ["Mode", ({ replication }) => replication],
@@ -53,7 +47,7 @@ function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
     ["Keys", (row) => formatKeys(shardsOf(row, shards)), true],
     ["Size", (row) => formatBytes(sumOf(shardsOf(row, shards), "bytes")), true],
   ];
-  if (cluster.user) columns.push(["", (row) => actionButtons(row, keyspaceActions)]);
+  if (Object.values(cluster.permitted).some(({ length }) => length)) columns.push(["", (row) => actionButtons(state, row)]);
   return [
     element("h2", {}, "Keyspaces"),
     table(columns, cluster.keyspaces),
@@ -62,10 +56,11 @@ function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
   ];
 }
 
-function keyspacePage({ cluster, shards, clusterRates, keyspaceActions }, keyspace) {
+function keyspacePage(state, keyspace) {
+  const { cluster, shards, clusterRates } = state;
   const own = shardsOf(keyspace, shards);
   return [
-    element("div", { class: "split" }, element("h2", { class: "title" }, `Keyspace ${keyspaceLabel(keyspace)}`), cluster.user && actionButtons(keyspace, keyspaceActions)),
+    element("div", { class: "split" }, element("h2", { class: "title" }, `Keyspace ${keyspaceLabel(keyspace)}`), actionButtons(state, keyspace)),
     tiles([
       ["Throughput", clusterRates.format(rateOf(keyspace, clusterRates), " ops/s")],
       ["Keys", formatKeys(own)],

@@ -1,10 +1,12 @@
 // Polls a node for the cluster's status and renders it.
 
+import { updateNotices } from "./actions.js";
 import { describeShards, markServingNodeDown, markUnreachable } from "./cluster.js";
 import { Rates } from "./figures.js";
 import { HistorySection } from "./history.js";
 import { element, patchChildren, zoneName } from "./page.js";
 import { headline, problemList } from "./problems.js";
+import { logOut, request } from "./requests.js";
 
 /** The route table: [name in the URL, title of the tab, module]. The URL of a view is `#name` or `#name/argument`.
  *
@@ -24,6 +26,9 @@ const views = new Map(await Promise.all(ROUTES.map(async ([name, , module]) => [
 
 const POLL_INTERVAL_MS = 1000;
 const MAX_POLL_INTERVAL_MS = 10_000;
+const POLL_TIMEOUT_MS = 10_000;
+/** How much longer than usual an answer may take before the page stops showing the previous one as current. */
+const PATIENCE_MS = 3000;
 const MAX_EVENTS = 3000;
 /** After a longer pause between polls, as in a hidden tab, the serving node needs a few polls to hear from its peers again. */
 const MAX_PAUSE_MS = 20_000;
@@ -34,6 +39,9 @@ const $ = (id) => document.getElementById(id);
 const historySection = new HistorySection($("history"));
 let eventCursor = 0;
 let unsettledPolls = SETTLING_POLLS;
+/** How long the last two polls took. One slow poll says nothing about the size of the cluster. */
+let pollTimesMs = [0, 0];
+let isLoggedOut = false;
 
 // -- rendering
 
@@ -43,9 +51,14 @@ function currentRoute() {
   return views.has(name) ? { name, argument: rest.join("/") } : { name: "overview", argument: "" };
 }
 
-const viewState = () => ({ ...state, argument: currentRoute().argument, redraw: render, keyspaceActions });
+const viewState = () => ({ ...state, argument: currentRoute().argument, redraw: render });
 
 const loadView = async () => state.cluster && views.get(currentRoute().name).load?.(viewState());
+
+function showState(kind, text) {
+  $("state").className = kind;
+  patchChildren($("state"), text);
+}
 
 function render() {
   const { name } = currentRoute();
@@ -54,11 +67,10 @@ function render() {
     else link.removeAttribute("aria-current");
   }
   patchChildren($("zone"), zoneName());
+  patchChildren($("notices"), updateNotices(viewState()));
   if (!state.cluster) return;
   document.body.classList.toggle("stale", Boolean(state.error));
-  const [kind, summary] = headline(state);
-  $("state").className = kind;
-  patchChildren($("state"), summary);
+  showState(...headline(state));
   const view = views.get(name);
   const body = element("div", {}, view.render(viewState()));
   // Elements are reused only within one view, and the problems come and go without moving the view's inputs.
@@ -70,59 +82,32 @@ function render() {
   historySection.refresh(state.cluster.at_ms / 1000);
   patchChildren($("below"), view.renderBelowHistory?.(viewState()));
   const { node, user, anybody: anonymous } = state.cluster;
+  $("logout").hidden = !user;
   const readOnlyNotice = "Read-only: authentication is disabled.";
   const loginStatus = user ? `Logged in as ${user}.` : anonymous ? readOnlyNotice : "";
   patchChildren($("foot"), `Served by node ${node}. Times are in ${zoneName()}. ${loginStatus}`);
 }
 
-// -- user actions
+// -- logging out
 
-async function confirmAction(text, label, buildArgs, validate = () => "") {
-  const dialog = $("confirmation");
-  const field = label && element("input", { name: "value", required: true, autocomplete: "off" });
-  const errorMessage = element("p", { class: "bad", role: "alert" });
-  const form = element(
-    "form",
-    { method: "dialog" },
-    element("p", {}, text),
-    field && element("label", {}, `${label} `, field),
-    errorMessage,
-    element(
-      "div",
-      { class: "tools" },
-      element("button", { value: "yes" }, "Confirm"),
-      element("button", { value: "no", formnovalidate: true }, "Cancel"),
-    ),
-  );
-  form.onsubmit = async (event) => {
-    if (event.submitter.value !== "yes") return;
-    event.preventDefault();
-    const validationError = validate(field?.value);
-    if (validationError) {
-      errorMessage.textContent = validationError;
-      return;
-    }
-    const response = await fetch(`${location.origin}/keyspaces`, {
-      method: "POST",
-      headers: { "Content-Type": "application/json" },
-      body: JSON.stringify({ words: buildArgs(field?.value) }),
-    });
-    if (response.ok) dialog.close();
-    else errorMessage.textContent = (await response.json()).error;
-  };
-  dialog.replaceChildren(form);
-  dialog.showModal();
+/** Removes all data from the page, and ends the polls, each of which would count as a wrong password. */
+function askForLogin(reason) {
+  isLoggedOut = true;
+  Object.assign(state, { cluster: null, shards: [], events: [] });
+  historySection.setScope(null);
+  $("confirmation").close();
+  for (const id of ["problems", "view", "below", "foot"]) $(id).replaceChildren();
+  $("logout").hidden = true;
+  document.body.classList.remove("stale");
+  showState("warn", "Not logged in");
+  $("view").append(element("p", {}, `${reason} `, element("a", { href: `${location.origin}/` }, "Log in")));
 }
 
-const keyspaceActions = {
-  reshard: (name, shards) =>
-    confirmAction(`Keyspace ${name} has ${shards} shard${shards > 1 ? "s" : ""}. It stays online during resharding.`, "New number of shards:", (input) => ["ALTER", name, "SHARDS", input]),
-  transferLeader: (name) =>
-    confirmAction(`Transfer leadership of keyspace ${name} to a node that holds a replica.`, "Node ID:", (input) => ["LEAD", name, input]),
-  drop: (name) =>
-    confirmAction(`Keyspace ${name} and all its keys will be deleted.`, "Type the keyspace name to confirm:", () => ["DROP", name, "DELETE"], (input) =>
-      input === name ? "" : `The name does not match. Type ${name} to confirm.`,
-    ),
+$("logout").onclick = async () => {
+  askForLogin("Logging out…");
+  const isDone = await logOut();
+  askForLogin(isDone ? "You have logged out." : "The node did not answer, so the browser may still have your password. Close the browser to log out.");
+  $("logout").hidden = isDone;
 };
 
 // -- polling
@@ -144,30 +129,58 @@ function onClusterStatus(cluster) {
   }
 }
 
-async function poll() {
-  const startMs = performance.now();
-  let isAnswered = false;
-  try {
-    const response = await fetch(`${location.origin}/cluster?since=${eventCursor}`, { signal: AbortSignal.timeout(10_000) });
-    isAnswered = true;
-    if (!response.ok) throw new Error((await response.json()).error);
-    onClusterStatus(await response.json());
-    await loadView();
-    state.error = "";
-  } catch (error) {
-    state.error = `Cannot reach this node: ${error.message}`;
-    if (state.cluster && !isAnswered) {
-      markServingNodeDown(state.cluster);
-      state.shards = describeShards(state.cluster);
-      state.clusterRates = new Rates();
-    }
-    $("state").className = "bad";
-    patchChildren($("state"), state.error);
-  }
+function showError(text) {
+  if (isLoggedOut) return;
+  state.error = text;
+  showState("bad", text);
   render();
+}
+
+function onNoAnswer(reason) {
+  if (state.cluster) {
+    markServingNodeDown(state.cluster);
+    state.shards = describeShards(state.cluster);
+    state.clusterRates = new Rates();
+  }
+  showError(`Cannot reach this node: ${reason}`);
+}
+
+/** Returns the status code and the body of the node's answer, or nothing if none comes. */
+async function fetchStatus() {
+  const overdue = setTimeout(onNoAnswer, PATIENCE_MS + 2 * Math.min(...pollTimesMs), "it does not answer");
+  try {
+    const response = await request(`/cluster?since=${eventCursor}`, POLL_TIMEOUT_MS);
+    return { status: response.status, body: await response.json() };
+  } catch (error) {
+    onNoAnswer(error.name === "TimeoutError" ? "it does not answer" : error.message);
+    return {};
+  } finally {
+    clearTimeout(overdue);
+  }
+}
+
+async function poll() {
+  if (isLoggedOut) return;
+  const startMs = performance.now();
+  const { status, body } = await fetchStatus();
+  if (isLoggedOut) return;
+  if (status === 401) return askForLogin("The node asks for a login. A password may have changed, or a token may have ended.");
+  try {
+    if (status === 200) {
+      onClusterStatus(body);
+      await loadView();
+      state.error = "";
+      render();
+    } else if (status) showError(`The node refuses the request: ${body.error}`);
+  } catch (error) {
+    state.error = `Cannot show the status: ${error.message}`;
+    showState("bad", state.error);
+    reportError(error);
+  }
   const elapsedMs = performance.now() - startMs;
+  if (status) pollTimesMs = [pollTimesMs[1], elapsedMs];
   // Poll a large cluster less often, but repeat the first polls soon because they lack some nodes.
-  const delayMs = unsettledPolls && !state.error ? 400 : Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * elapsedMs);
+  const delayMs = unsettledPolls && !state.error ? 400 : Math.max(POLL_INTERVAL_MS - elapsedMs, 10 * Math.min(...pollTimesMs));
   unsettledPolls = Math.max(0, unsettledPolls - 1);
   setTimeout(poll, Math.min(delayMs, MAX_POLL_INTERVAL_MS));
 }

@@ -11,6 +11,9 @@ function keyRangeLabel({ keyspace: { partition, shards }, start }) {
   return start === "" ? "from the first key" : clipped(`from ${start}`);
 }
 
+/** Returns the number by which events call a shard. They call a keyspace's original shard by the keyspace's name alone. */
+const shardNumber = ({ name }) => name?.match(/.:(\d+)$/)?.[1] ?? "–";
+
 function replicaCell({ node, behind, missing, trouble, role }) {
   const problem = missing || trouble;
   const detail = [role, behind && `${formatEntries(behind)} behind`].filter(Boolean).join(", ");
@@ -27,6 +30,7 @@ export function shardTable(shards, clusterRates) {
     table(
       [
         ["Keyspace", ({ keyspace }) => keyspaceLink(keyspace)],
+        ["Shard", shardNumber, true],
         ["Key range", keyRangeLabel],
         ["Leader", ({ leader, isLeaderless }) => (leader ? nodeLink(leader) : isLeaderless ? styledText("bad", "none") : "–")],
         ["Keys", (shard) => formatKeys([shard]), true],
