@@ -123,7 +123,10 @@ def test_binary_keys_are_escaped_and_huge_elements_truncated(cluster: Cluster, c
     assert (name, rows(cluster, name)[0]["value"]["text"]) == (r"bin\xff\\\n", r"\x00\xfe")
     client.rpush("huge", *[b"x" * 600_000] * 3)
     page = get(cluster, "/key", key="huge")[1]
-    assert [row["value"] for row in page["rows"]] == [{"text": "x" * 1024, "omitted_bytes": 600_000 - 1024}]
+    (cell,) = [row["value"] for row in page["rows"]]
+    assert (cell["text"], cell["omitted_bytes"]) == ("x" * 1024, 600_000 - 1024)
+    end = get(cluster, "/key", key="huge", element=cell["element"], offset=599_990)[1]
+    assert (end["rows"][0]["value"]["text"], end["cursor"]) == ("x" * 10, None)
     client.set("long" + "g" * 3000, "v")
     assert [row["key"]["omitted_bytes"] for row in listed(cluster, match="long*").values()] == [956]
 
@@ -225,6 +228,9 @@ def test_cluster_route_hides_slow_commands_from_a_proxy(cluster: Cluster, client
         ("/key", {}),
         ("/key", {"key": "a\\"}),
         ("/key", {"key": "k" * 3000}),
+        ("/key", {"key": "k", "element": "gone"}),
+        ("/key", {"key": "k", "element": "0", "offset": "-1"}),
+        ("/key", {"key": "k", "offset": "1"}),
     ],
 )
 def test_invalid_parameters_are_rejected(cluster: Cluster, path: str, query: dict[str, Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import blake2b
 from typing import Any
 
 from comity.formats.escaping import escape
@@ -15,9 +16,15 @@ PAGE_TEXT_BYTES = 16 << 10
 
 
 def shown(data: bytes, limit: int = MAX_ELEMENT_BYTES) -> dict[str, Any]:
-    """Return the text form of at most `limit` bytes, and the number of bytes left out."""
+    """Return the text form of at most `limit` bytes, the number of bytes left out, and an ID if any are."""
     end = character_start(data, limit)
-    return {"text": escape(data[:end]), "omitted_bytes": len(data) - end}
+    cell = {"text": escape(data[:end]), "omitted_bytes": len(data) - end}
+    return cell | {"element": element_id(data)} if end < len(data) else cell
+
+
+def element_id(data: bytes) -> str:
+    """Return the name by which a client asks for the whole of a truncated element. A position could shift."""
+    return blake2b(data, digest_size=12).hexdigest()
 
 
 def character_start(data: bytes, limit: int) -> int:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterator
 from os.path import commonprefix
 from typing import Any
 
 from comity.formats.escaping import escape, escape_pattern
 from comity.server.admin.key_browser.session import CommandFailed, Session
-from comity.store.types.previews import shown
+from comity.store.types.data_type import Call
+from comity.store.types.previews import PAGE_TEXT_BYTES, element_id, shown, text_page
 from comity.store.types.registry import TYPE_BY_NAME
 
 PAGE_KEYS = 50
@@ -118,11 +120,13 @@ async def _details(session: Session, types: dict[bytes, bytes | None]) -> dict[b
     return details
 
 
-async def read(session: Session, key: bytes, cursor: bytes) -> Json:
+async def read(session: Session, key: bytes, cursor: bytes, call: Call | None = None) -> Json:
     """Return a key's details, a page of its value as `rows`, and the next cursor or None.
 
-    Raises `CommandFailed`, or `ValueError` if the cursor does not suit the key's type.
+    `call` replaces the session's for the value. Raises `CommandFailed`, or `ValueError` if the cursor does
+    not suit the key's type.
     """
+    call = call or session.call
     details = (await _details(session, {key: await session.call(b"TYPE", key)}))[key]
     type_name, size, length = details["type"], details["bytes"], details["length"]
     rows: list[Json] = []
@@ -131,10 +135,37 @@ async def read(session: Session, key: bytes, cursor: bytes) -> Json:
         read_page = TYPE_BY_NAME[type_name].preview.read_page
         count = max(1, min(PAGE_ELEMENTS, PAGE_READ_BYTES * length // size)) if size and length else 10
         try:
-            rows, following = await read_page(session.call, key, cursor, count)
+            rows, following = await read_page(call, key, cursor, count)
         except CommandFailed as error:
             if count == 1 or not str(error).startswith("ERR"):
                 raise
             # A few elements that are far above the average can exceed the node's limit on a reply.
-            rows, following = await read_page(session.call, key, cursor, 1)
+            rows, following = await read_page(call, key, cursor, 1)
     return {"key": shown(key, len(key)), **details, "rows": rows, "cursor": following}
+
+
+async def read_element(session: Session, key: bytes, cursor: bytes, element: str, offset: int) -> Json:
+    """Like `read`, but return a part of one truncated element of that page, as if it were a string.
+
+    The resulting cursor is the next offset. Raises `ValueError` if the page no longer has the element.
+    """
+    replies: list[Any] = []
+
+    async def call(*command: bytes) -> Any:
+        replies.append(reply := await session.call(*command))
+        return reply
+
+    page = await read(session, key, cursor, call)
+    data = next((each for each in _strings(replies) if element_id(each) == element), None)
+    if data is None:
+        raise ValueError("the element has changed or moved; open the key again")
+    rows, following = text_page(data[offset : offset + PAGE_TEXT_BYTES + 1], offset)
+    return page | {"rows": rows, "cursor": following}
+
+
+def _strings(reply: Any) -> Iterator[bytes]:
+    if isinstance(reply, bytes):
+        yield reply
+    elif isinstance(reply, list):
+        for each in reply:
+            yield from _strings(each)

@@ -58,8 +58,8 @@ class KeyBrowser:
         return await self._respond(request, rights, _search_query, ("match", "type", "group"))
 
     async def key(self, request: Request, rights: Permissions) -> Response:
-        """Respond with a page of the value of `?key=`."""
-        return await self._respond(request, rights, _read_query, ("key",))
+        """Respond with a page of the value of `?key=`, or with its `?element=` from `?offset=` on."""
+        return await self._respond(request, rights, _read_query, ("key", "element", "offset"))
 
     async def _respond(
         self,
@@ -135,4 +135,11 @@ def _read_query(parameters: Parameters) -> Query:
     key = unescape(parameters["key"])
     if len(key) > queries.MAX_KEY_BYTES:
         raise ValueError(f"the key exceeds {queries.MAX_KEY_BYTES} bytes; read it on the Redis port")
-    return lambda session: queries.read(session, key, parameters.get("cursor", b""))
+    cursor, offset = parameters.get("cursor", b""), parameters.get("offset", b"")
+    if not re.fullmatch(rb"[0-9]{0,12}", offset):
+        raise ValueError("offset must be a number of bytes")
+    if element := parameters.get("element", b"").decode("latin-1"):
+        return lambda session: queries.read_element(session, key, cursor, element, int(offset or b"0"))
+    if offset:
+        raise ValueError("offset requires element")
+    return lambda session: queries.read(session, key, cursor)

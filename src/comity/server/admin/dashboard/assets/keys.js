@@ -4,38 +4,50 @@
 // values as escaped text, and this module puts them only into text nodes.
 
 import { sumOf } from "./cluster.js";
+import { asJson } from "./json_text.js";
 import { element, formatBytes, formatCount, styledText, table } from "./page.js";
 import { TYPES } from "./types.js";
 
 /** Draws a cell, for each style of column that a data type can name. */
-const CELLS = { data, text: String, number: String, code: (text) => element("code", { class: "command" }, text), fields: (_, row) => entryFields(row) };
+const CELLS = { data: elementCell, text: String, number: String, code: (text) => element("code", { class: "command" }, text), fields: (_, row) => entryFields(row) };
 const column = ([title, style]) => [title, (row) => CELLS[style](row[title === "Rank" ? "index" : title.toLowerCase()], row), style === "number" || (style !== "code" && "prose")];
 const SEARCH_FIELDS = ["db", "match", "type"];
 const UNAVAILABLE = "–";
+const JSON_TYPE = "ReJSON-RL";
 
 /** The latest request: its part of the URL, and its `page` or `error` once it has finished. */
 let current = null;
+/** Whether a link of the pager has led to the page that is being loaded. */
+let isPaging = false;
 
 const linkTo = (parameters) => `#keys/${new URLSearchParams(Object.entries(parameters).filter(([name, value]) => value || name === "key"))}`;
 
-/** Returns the parameters in the URL. `cursor` pages through keys, and `at` through the value of `key`. */
+/** Returns the parameters in the URL. `cursor` pages through keys, `at` through the value of `key`, and `offset` through its
+ * element `item`. */
 const parse = (argument) => Object.fromEntries(new URLSearchParams(argument));
 
 /** Reads the page that the URL names. Polls do not repeat this, because each read is work for the cluster. */
 export function load({ argument, redraw }) {
   if (current?.argument === argument) return;
   const request = (current = { argument });
-  const { db, match = "", type = "", cursor = "", key, at = "" } = parse(argument);
+  const { db, match = "", type = "", cursor = "", key, at = "", item = "", offset = "" } = parse(argument);
   const form = document.querySelector("form.key-search");
   if (form) for (const [name, value] of Object.entries({ db: db ?? "0", match, type })) form.elements[name].value = value;
-  const [path, query] = key === undefined ? ["keys", { match, type, cursor, group: 1 }] : ["key", { key, cursor: at }];
+  const [path, query] = key === undefined ? ["keys", { match, type, cursor, group: 1 }] : ["key", { key, cursor: at, ...(item && { element: item, offset }) }];
   fetch(`${location.origin}/${path}?${new URLSearchParams({ db: db ?? "0", ...query })}`, { headers: { "X-Requested-With": "dashboard" } })
     .then(async (response) => {
       const body = await response.json();
       Object.assign(request, response.ok ? { page: body } : { error: body.error });
     })
     .catch((error) => (request.error = `Cannot reach this node: ${error.message}`))
-    .then(redraw);
+    .then(redraw)
+    .then(() => current === request && restoreFocus());
+}
+
+/** The pager is gone while a page loads, and takes the keyboard's focus with it. */
+function restoreFocus() {
+  if (isPaging && document.activeElement === document.body) document.querySelector(".pager a:last-of-type")?.focus();
+  isPaging = false;
 }
 
 // Data that was read earlier is not shown again after a visit to another view.
@@ -68,8 +80,14 @@ function data({ text, omitted_bytes: omitted }) {
   return [shown, omitted > 0 && styledText("faint", ` … ${formatCount(omitted)} more bytes`)];
 }
 
+/** Shows an element of a collection, with a link to all of it if it is cut. */
+function elementCell(cell) {
+  if (!cell.element) return data({ text: asJson(cell.text) ?? cell.text });
+  return [data(cell), " ", element("a", { href: linkTo({ ...parse(current.argument), item: cell.element }) }, "Show all")];
+}
+
 function entryFields({ fields, omitted_fields: omitted }) {
-  const rows = fields.map(([name, value]) => element("div", {}, data(name), styledText("faint", " = "), data(value)));
+  const rows = fields.map(([name, value]) => element("div", {}, elementCell(name), styledText("faint", " = "), elementCell(value)));
   return [rows, omitted > 0 && styledText("faint", `… ${formatCount(omitted)} more fields`)];
 }
 
@@ -98,12 +116,13 @@ const DETAILS = [
 
 /** Returns the links to the first and the next page. `name` is the parameter that holds the cursor. */
 function pager(parameters, name, next, summary) {
+  const link = (cursor, label) => element("a", { href: linkTo({ ...parameters, [name]: cursor }), onclick: () => void (isPaging = true) }, label);
   return element(
     "p",
     { class: "tools pager" },
     styledText("faint", summary),
-    parameters[name] && element("a", { href: linkTo({ ...parameters, [name]: "" }) }, "First page"),
-    next !== null && element("a", { href: linkTo({ ...parameters, [name]: next }) }, "Next page"),
+    parameters[name] && link("", "First page"),
+    next !== null && link(next, "Next page"),
   );
 }
 
@@ -124,24 +143,39 @@ function keyList(parameters, { keys, prefixes, cursor }) {
   ];
 }
 
+function copyValue() {
+  getSelection().selectAllChildren(document.querySelector(".string-value code"));
+  document.execCommand("copy"); // Without TLS, only a page on localhost has the Clipboard API.
+}
+
+/** Shows a value that is one text. JSON has its own escapes, and gets no others. */
+function textValue({ type, rows: [{ value }] }, isWhole) {
+  const json = (isWhole || type === JSON_TYPE) && asJson(value.text, type === JSON_TYPE);
+  return [
+    json && isWhole && element("p", { class: "tools" }, element("button", { type: "button", onclick: copyValue }, "Copy JSON")),
+    element("div", { class: "string-value" }, data(json ? { text: json } : value)),
+  ];
+}
+
 function keyValue(parameters, page) {
   const heading = element("h2", {}, data(page.key));
   if (page.type === "none") return [heading, element("p", { class: "faint" }, "This key does not exist.")];
   const facts = element("dl", { class: "key-facts" }, DETAILS.map(([name, format]) => element("div", {}, element("dt", {}, name), element("dd", {}, format(page)))));
-  const columns = Object.entries(TYPES.get(page.type).columns).map(column);
-  const isWhole = !parameters.at && page.cursor === null;
+  const columns = parameters.item ? [] : Object.entries(TYPES.get(page.type).columns).map(column);
+  const cursorName = parameters.item ? "offset" : "at";
+  const isWhole = !parameters[cursorName] && page.cursor === null;
   const part = columns.length ? `${formatLength({ ...page, length: page.rows.length })} on this page.` : `From byte ${formatCount(page.rows[0].offset)}.`;
   return [
     heading,
     facts,
-    !isWhole && pager(parameters, "at", page.cursor, part),
-    columns.length ? table(columns, page.rows) : element("div", { class: "string-value" }, data(page.rows[0].value)),
+    !isWhole && pager(parameters, cursorName, page.cursor, part),
+    columns.length ? table(columns, page.rows) : textValue(page, isWhole),
   ];
 }
 
 export function render(state) {
   const parameters = parse(state.argument);
-  const { key, at, ...search } = parameters;
+  const { key, at, item, offset, ...search } = parameters;
   const { page, error } = current?.argument === state.argument ? current : {};
   const result = page && (key === undefined ? keyList(parameters, page) : keyValue(parameters, page));
   return [
@@ -149,7 +183,7 @@ export function render(state) {
     element(
       "div",
       { class: "keys" },
-      key !== undefined && element("a", { href: linkTo(search) }, "Back to the keys"),
+      key !== undefined && element("a", { href: linkTo(item ? { ...search, key, at } : search) }, item ? "Back to the value" : "Back to the keys"),
       error ? element("p", { class: "bad", role: "alert" }, error) : (result ?? element("p", { class: "faint" }, "Loading…")),
     ),
   ];
