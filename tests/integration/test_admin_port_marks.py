@@ -20,6 +20,7 @@ from comity.chaos.cluster import Cluster
 from comity.server.admin.dashboard.pages import pages
 from comity.server.admin.routes import ROUTES, WRITE_METHODS
 from comity.store.command_table import TABLE
+from comity.store.types.previews import element_id
 
 pytestmark = [pytest.mark.slow, pytest.mark.stable_leader]
 
@@ -42,10 +43,11 @@ USERS = {
     "operator": "+@all ~orders:* &*",
     "other-database": "+@all ~* &* db=1",
 }
+LONG_ELEMENT = "x" * 2000 + MARK
 QUERIES = {
     "/trace": [{"id": TRACE}],
     "/keys": [{}, {"match": "orders:*"}, {"match": "staff:*"}, {"group": 1}],
-    "/key": [{"key": "orders:1"}],
+    "/key": [{"key": "orders:1"}, {"key": "staff:list", "element": element_id(LONG_ELEMENT.encode())}],
 }
 
 
@@ -110,6 +112,7 @@ def cluster():
         with cluster.node(1).client(20.0) as client:
             client.config_set("slowlog-log-slower-than", 0)
             client.set("orders:1", "plain")
+            client.rpush("staff:list", LONG_ELEMENT)
             for user, rules in {**USERS, "admin": "+@all ~* &*"}.items():
                 client.execute_command("ACL", "SETUSER", user, "on", ">pw", *rules.split())
         for node in (1, 2):
@@ -125,7 +128,10 @@ def cluster():
 
 
 def test_the_search_finds_the_marks_for_an_administrator(cluster):
-    assert routes_with_marks(cluster, "admin") == {"/cluster", "/keys"}
+    assert routes_with_marks(cluster, "admin") == {"/cluster", "/keys", "/key"}
+    for row in json.loads(get(cluster, "admin", "/cluster"))["nodes"]:
+        cases = [case for failure in row["sight"]["failures"] for case in failure.get("cases", ())]
+        assert all(any(MARK in case[part] for case in cases) for part in ("keys", "cause"))
 
 
 @pytest.mark.parametrize("user", USERS)

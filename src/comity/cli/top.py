@@ -167,7 +167,7 @@ def _keyspace_rows(before: ClusterView, now: ClusterView) -> list[Row]:
             "level": each.level,
             "shards": len(each.shards),
             "commands/s": sum(rates[shard.number] for shard in each.shards),
-            "held": _probe_summary(verdicts.get(each.name), now.at_ms / 1000),
+            "held": _probe_summary(verdicts.get(each.name)),
         }
         for each in now.keyspaces
     ]
@@ -217,10 +217,11 @@ def _percentile(buckets: Sequence[int], edges_ns: Sequence[int], share: float) -
     return f"over {edges_ns[-1] / 1e9:g} s"
 
 
-def _probe_summary(verdict: Verdict | None, now_s: float) -> str:
+def _probe_summary(verdict: Verdict | None) -> str:
     """Format the consistency probe's verdict on a keyspace."""
     if verdict is None:
         return "not watched"
     if not verdict.holds:
         return f"{BROKEN}, see {verdict.history}"
-    return f"{int(now_s - verdict.since_s)} s, {verdict.operations:,} ops"
+    verified_s = max(0, verdict.at_s - verdict.since_s - verdict.unavailable_ms // 1000)
+    return f"{verified_s} s, {verdict.operations:,} ops"

@@ -53,6 +53,7 @@ WARNINGS = frozenset(
         "peer lost",
         "peer message refused",
         "peer refused the link",
+        "peer silent",
         "promise broken",
         "quorum lost",
         "raft.no_quorum",

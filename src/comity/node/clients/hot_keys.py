@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from heapq import nlargest
 
@@ -15,12 +16,16 @@ from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.state.probe_keys import is_probe_key
 from comity.units import SECOND_NS
 
+KEY_SAMPLE_INTERVAL = 251
+"""The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""
 MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""
-WINDOW_NS = 10 * SECOND_NS
-"""The length of a window: the period over which accesses are counted."""
+WINDOW_MS = 10_000
+"""Accesses are counted in windows of this length. They follow the Unix time, so that nodes' rates compare."""
 MIN_SAMPLES = 5
-"""The number of samples below which a key is never reported as hot."""
+"""With fewer samples, a key may lead by chance."""
+MIN_MAJORITY_SAMPLES = 3
+"""`MIN_SAMPLES` for a key that has most of the samples."""
 HOT_SHARE = 0.02
 """The fraction of the sampled commands that must access a key for it to be reported as hot."""
 LARGE_KEY_BYTES = 64 << 10
@@ -49,7 +54,7 @@ class HotKeys:
         """The estimated number of sampled accesses to each key in the current window."""
         self._samples = 0
         """The number of commands sampled in the current window."""
-        self._window_start_ns = 0
+        self._window = 0
         self._previous_window: tuple[dict[DatabaseKey, int], int] = ({}, 0)
         """The counts by key and the total number of samples in the previous window."""
 
@@ -89,29 +94,33 @@ class HotKeys:
 
     def _rotate_window(self) -> None:
         """Start a new window if the current one is over. Keep the old counts only if they are recent."""
-        now_ns = self.context.now_ns
-        if now_ns - self._window_start_ns >= WINDOW_NS:
-            fresh = now_ns - self._window_start_ns < 2 * WINDOW_NS
-            self._previous_window = (self._counts, self._samples) if fresh else ({}, 0)
-            self._counts, self._samples, self._window_start_ns = {}, 0, now_ns
+        window = self.context.wall_ms // WINDOW_MS
+        if window != self._window:
+            self._previous_window = (self._counts, self._samples) if window == self._window + 1 else ({}, 0)
+            self._counts, self._samples, self._window = {}, 0, window
 
     def report(self) -> Sequence[HotKey]:
-        """Return the hot keys of the previous window, and the recently sampled large keys."""
+        """Return the hot keys of the previous and the current window, and the recently sampled large keys."""
         self._rotate_window()
         # Large keys age out. Reading them all to see whether they still exist would be too slow.
         oldest_ns = self.context.now_ns - LARGE_KEY_TTL_NS
         self.large_keys = {key: seen for key, seen in self.large_keys.items() if seen[1] >= oldest_ns}
-        counts, seen = self._previous_window
-        hot = {
-            key: count / seen for key, count in counts.items() if count >= max(HOT_SHARE * seen, MIN_SAMPLES)
-        }
+        counts = Counter(self._previous_window[0]) + Counter(self._counts)
+        seen = self._previous_window[1] + self._samples
+        seconds = (WINDOW_MS + self.context.wall_ms % WINDOW_MS) / 1000
+        hot = {key: count for key, count in counts.items() if _is_hot(count, seen)}
         chosen = dict.fromkeys((*nlargest(MAX_REPORTED_KEYS, hot, key=hot.__getitem__), *self.large_keys))
         return [
             HotKey(
                 escape_truncated(key, MAX_KEY_CHARACTERS),
-                round(hot.get((database, key), 0.0), 3),
+                round(hot.get((database, key), 0) / max(1, seen), 3),
                 self.large_keys.get((database, key), (0, 0))[0],
                 database,
+                round(hot.get((database, key), 0) * KEY_SAMPLE_INTERVAL / seconds, 1),
             )
             for database, key in chosen
         ]
+
+
+def _is_hot(count: int, samples: int) -> bool:
+    return count >= (MIN_MAJORITY_SAMPLES if 2 * count > samples else max(HOT_SHARE * samples, MIN_SAMPLES))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
-from comity.node.clients.hot_keys import HotKeys
+from comity.node.clients.hot_keys import KEY_SAMPLE_INTERVAL, HotKeys
 from comity.node.clients.own_traffic import sender_of
 from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
@@ -22,8 +22,6 @@ from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
 from comity.units import MILLISECOND_NS
 
-KEY_SAMPLE_INTERVAL = 251
-"""The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""
 SPARSE_ONE_IN, SPARSE_INTERVAL_NS = 1000, 250 * MILLISECOND_NS
 """If at most one command in this many is traced, the traces are also this far apart. Each takes its whole
 batch off the fast path.

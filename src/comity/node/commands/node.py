@@ -21,7 +21,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages.core import Verdict
 from comity.node.status.cluster import ClusterStatus
-from comity.node.status.redaction import hide_data
+from comity.node.status.redaction import hide_data, hide_failure_cases
 from comity.observe.availability import describe_faults
 from comity.observe.status import decode_status
 from comity.observe.tables import format_table
@@ -116,7 +116,12 @@ class NodeCommands(Commands):
             self.cluster_status.to_json,
             self.admission.access.current(connection.login.permissions),
         )
-        return _reply_since(args, lambda since: json.dumps(hide_data(status(since), rights)).encode())
+
+        def render(since: int) -> bytes:
+            # Tools put this reply into support bundles, and those of an earlier release would keep the cases.
+            return json.dumps(hide_data(hide_failure_cases(status(since)), rights)).encode()
+
+        return _reply_since(args, render)
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""

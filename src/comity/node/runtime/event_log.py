@@ -33,6 +33,8 @@ ROUTINE_EVENTS = frozenset(
     }
 )
 """The steps of normal operation, and the details of a change that another event reports."""
+OBSERVATIONS = frozenset({"peer silent", "peer answers again", "alert resolved"})
+"""The events that cause nothing on another node, so that no frame needs to carry their time."""
 
 
 class Clocks(Protocol):
@@ -67,10 +69,12 @@ class EventRecorder:
             return
         if missed:
             fields["held_back"] = missed
-        time = HybridTime.unpack(self.newest_time).tick(self._clocks.wall_ms * 1_000_000)
-        self.newest_time, self.unannounced = time.pack(), True
+        latest = max(self.newest_time, self.recent[-1].at if self.recent else 0)
+        time = HybridTime.unpack(latest).tick(self._clocks.wall_ms * 1_000_000).pack()
+        if event not in OBSERVATIONS:
+            self.newest_time, self.unannounced = time, True
         values = {name: _field_value(value) for name, value in list(fields.items())[:MAX_FIELDS]}
-        self.recent.append(Event(self.newest_time, self.node, level_of(event, fields), event, values))
+        self.recent.append(Event(time, self.node, level_of(event, fields), event, values))
 
     def events_since(self, time: int) -> list[Event]:
         """Return the events after hybrid time `time`, oldest first."""

@@ -279,6 +279,8 @@ class AlertManager:
     def _send(self, name: str, text: str, since_ms: int, firing: bool) -> None:
         """Send a notification that the catalogue does not track: a resolution, or this node's own alert."""
         until_ns = self.context.now_ns + RETRY_FOR_NS
+        if not firing:
+            self.context.log_event("alert resolved", alert=name)
 
         def is_current() -> bool:
             if not firing and name in self.metadata.catalogue.alerts:

@@ -130,6 +130,8 @@ class ClusterStatus:
     _polled_ns: dict[int, int] = field(default_factory=dict)
     _unanswered_ns: dict[int, int] = field(default_factory=dict)
     """When the first status request was sent that each peer has not answered."""
+    _logged_silent: set[int] = field(default_factory=set)
+    """The peers whose silence is in the event log, and whose return is not yet."""
     _key_counts: dict[int, tuple[int | None, bool]] = field(default_factory=dict)
     """The number of keys in each local replica, and whether it is exact. Counting reads the disk."""
     _keys_counted_ns: int = 0
@@ -253,6 +255,20 @@ class ClusterStatus:
                 self._polled_ns[peer] = now_ns
                 request = StatusRequest(self._newest_event.get(peer, 0))
                 self.context.send(peer, 0, messages.KIND_STATUS_REQUEST, messages.encode(request))
+                self._log_silence(peer)
+
+    def _is_overdue(self, peer: int) -> bool:
+        """Return whether a peer has left requests on this connection unanswered for too long."""
+        polled_ns = self._polled_ns.get(peer, 0)
+        asked_ns = max(self._unanswered_ns.get(peer, polled_ns), self.peers.connected_since_ns.get(peer, 0))
+        return polled_ns - asked_ns > STATUS_OVERDUE_NS
+
+    def _log_silence(self, peer: int) -> None:
+        """Log once that a connected peer has stopped answering. A frozen process closes no connection."""
+        silence_ns = self.context.now_ns - self.peers.last_contact_ns.get(peer, 0)
+        if peer not in self._logged_silent and silence_ns > STATUS_OVERDUE_NS and self._is_overdue(peer):
+            self._logged_silent.add(peer)
+            self.context.log_event("peer silent", peer=peer)
 
     def on_status_request(self, peer: int, number: int, request: StatusRequest) -> None:
         """Send this node's status to the peer that requested it."""
@@ -265,6 +281,9 @@ class ClusterStatus:
             raise msgspec.ValidationError("the latency histogram has different buckets")
         self._peer_statuses[peer] = (self.context.now_ns, status)
         self._unanswered_ns.pop(peer, None)
+        if peer in self._logged_silent:
+            self._logged_silent.remove(peer)
+            self.context.log_event("peer answers again", peer=peer)
         self._collect_events(peer, status.events)
 
     def _collect_events(self, node: int, events: Iterable[Event]) -> None:
@@ -298,11 +317,7 @@ class ClusterStatus:
         """Return why each member that is out of touch with this node is so."""
         found = {}
         for peer in sorted(self.peers.members - {self.context.node}):
-            polled_ns = self._polled_ns.get(peer, 0)
-            asked_ns = max(
-                self._unanswered_ns.get(peer, polled_ns), self.peers.connected_since_ns.get(peer, 0)
-            )
-            if absence := absence_of(peer, self.peers, polled_ns - asked_ns > STATUS_OVERDUE_NS):
+            if absence := absence_of(peer, self.peers, self._is_overdue(peer)):
                 found[peer] = absence
         return found
 

@@ -19,12 +19,12 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
     """Return the result of `ClusterStatus.to_json` redacted, which may change it. None stands for no access.
 
     Slow commands appear as in SLOWLOG GET. A hot key, and the key at which a range shard begins, require a
-    SCAN that lists them.
+    SCAN that lists them. Only an unrestricted user sees the cases of failed commands.
     """
     if rights is not None and rights.unrestricted:
         return status
     reads_slow_log = rights is not None and rights.denial(TABLE[b"SLOWLOG"], [b"SLOWLOG", b"GET"]) is None
-    for node in status["nodes"]:
+    for node in hide_failure_cases(status)["nodes"]:
         sight = node.get("sight", {})
         _hide_error_words(sight)
         for slow in sight.get("slow", ()):
@@ -41,6 +41,14 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
                 shard["start"] = HIDDEN
     redacted: dict[str, Any] = visible_diagnostics(rights, status)
     return redacted
+
+
+def hide_failure_cases(status: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keys and replies of failed commands from a result of `ClusterStatus.to_json`. Return it."""
+    for node in status["nodes"]:
+        for failure in node.get("sight", {}).get("failures", ()):
+            failure.pop("cases", None)
+    return status
 
 
 def _hide_error_words(sight: dict[str, Any]) -> None:

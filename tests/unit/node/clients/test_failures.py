@@ -12,7 +12,7 @@ from tools.error_texts import error_texts
 
 from comity.node.clients.descriptions import describe_error
 from comity.node.clients.error_texts import ERROR_TEXTS
-from comity.node.clients.failures import MAX_KINDS
+from comity.node.clients.failures import MAX_CASES, MAX_KINDS, MAX_TEXT_BYTES
 from comity.node.status.redaction import hide_data
 from comity.store.command_table import TABLE
 
@@ -90,6 +90,37 @@ def test_only_the_latest_kinds_of_failure_are_kept(cluster: Cluster) -> None:
     names += [name.decode() for name, entry in TABLE.items() if entry.arity == 2][: MAX_KINDS // 2 + 5]
     cluster.call(1, *[(name,) for name in names])
     assert [each["command"] for each in status(cluster)["failures"]] == names[::-1][:MAX_KINDS]
+
+
+def cases(cluster: Cluster) -> list[tuple[str, str, int]]:
+    failures = cluster.hosts[1].clients.failures.report()
+    return [(case.keys, case.cause, case.count) for failure in failures for case in failure.cases]
+
+
+@pytest.mark.parametrize(
+    ("sent", "keys", "cause"),
+    [
+        (("LPUSH", "k", SECRET), "k", WRONG_TYPE),
+        (("CLIENT", "ONCE", "a", "1", "LPUSH", "k", SECRET), "k", WRONG_TYPE),
+        (("EVAL", "return {err='ERR no ' .. KEYS[2]}", "2", "a", "b\t"), r"a b\t", r"ERR no b\t"),
+        (("EVAL", "return 1", "9", "a"), "a", "ERR Number of keys can't be greater than number of args"),
+        (("GET",), "", "ERR wrong number of arguments for 'get' command"),
+        (("AUHT", SECRET), "", "ERR unknown command 'AUHT', with args beginning with: …"),
+        ((f"AUTH {SECRET}",), "", "ERR unknown command 'AUTH', with args beginning with: …"),
+        (("ACL", "SETUSR", "a", SECRET), "", "ERR unknown subcommand 'SETUSR'. Try … HELP."),
+        (("ACL", "SETUSER", "a", SECRET), "", "ERR Error in ACL SETUSER modifier '…': …"),
+        (("HELLO", "2", SECRET), "", "ERR Syntax error in HELLO option '…'"),
+    ],
+)
+def test_case_has_the_keys_and_the_cause_but_no_password(cluster, sent, keys, cause):
+    run(cluster, ("SET", "k", "v"), sent, sent)
+    assert cases(cluster) == [(keys, cause, 2)]
+
+
+def test_cases_are_limited_in_number_and_length(cluster):
+    keys = [f"{number:02}" + "k" * MAX_TEXT_BYTES for number in range(MAX_CASES + 1)]
+    run(cluster, *[("INCRBY", key, "x") for key in keys])
+    assert [each[0] for each in cases(cluster)] == [key[:MAX_TEXT_BYTES] + "…" for key in keys[:0:-1]]
 
 
 def test_handshakes_and_tools_are_labelled_and_not_traced(cluster: Cluster) -> None:

@@ -17,7 +17,7 @@ from comity.observe.metrics import render
 from comity.units import SECOND_NS
 
 EVENTS_BY_ALERT = {
-    "node-away": ("member dead", "node failed", "peer lost"),
+    "node-away": ("member dead", "node failed", "peer lost", "peer silent"),
     "node-unlinked": ("link failed", "peer cannot be reached", "peer link refused", "peer refused the link"),
     "node-not-ready": (
         *("audit log cannot be written", "node failed, and goes on with chartered keyspaces only"),

@@ -32,3 +32,23 @@ def test_lost_leader_peer_and_quorum_are_logged_and_counted() -> None:
     cluster.elect()
     assert cluster.hosts[last].peers.has_quorum
     assert cluster.notes[-1][1] != "quorum lost"
+
+
+@pytest.mark.slow
+def test_leader_logs_once_that_a_connected_peer_fell_silent_and_came_back() -> None:
+    def logged() -> list[tuple[int, str, object]]:
+        return [(node, event, fields["peer"]) for node, event, fields in cluster.notes if event in names]
+
+    cluster, names = Cluster(3), ("peer silent", "peer answers again")
+    leader = cluster.elect()
+    follower = leader % 3 + 1
+    for host in cluster.hosts.values():
+        host.alerts.start()
+    cluster.run(11_000)
+    assert logged() == []
+    cluster.cut = {link for other in cluster.hosts for link in ((follower, other), (other, follower))}
+    cluster.run(15_000)
+    assert logged() == [(leader, "peer silent", follower)]
+    cluster.cut = set()
+    cluster.run(11_000)
+    assert logged()[1:] == [(leader, "peer answers again", follower)]

@@ -18,6 +18,7 @@ from comity.units import MILLISECOND_NS, SECOND_NS
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 MARKED_EVENTS = (
     *("alert", "promise broken", "gray failure", "quorum lost", "peer lost"),
+    *("alert resolved", "peer silent", "peer answers again"),
     *("host started", "keyspace has no leader", "keyspace has a leader"),
     *("balanced", "divided anew", "move is over", "move given up", "format of the cluster"),
     *("disk full, reserve in use", "journal write failed", "state engine failed"),

@@ -37,6 +37,9 @@ export function certificateText(cluster, status) {
   return element("span", { class: kind, title: formatDateTime(1000 * status.certificate_ends_s) }, secondsLeft > 0 ? `in ${formatDuration(secondsLeft)}` : "expired");
 }
 
+/** Returns for how many seconds the probe has checked a keyspace: up to its last report, and not while its commands failed. */
+export const verifiedSeconds = ({ since_s: since, at_s: at, unavailable_ms: unavailableMs = 0 }) => Math.max(0, at - since - unavailableMs / 1000);
+
 /** Returns each keyspace's newest verdict from `comity probe`, across all nodes. */
 export function latestVerdicts(cluster) {
   const results = new Map();
