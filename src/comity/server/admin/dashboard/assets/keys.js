@@ -6,6 +6,7 @@
 import { sumOf } from "./cluster.js";
 import { asJson } from "./json_text.js";
 import { element, formatBytes, formatCount, styledText, table } from "./page.js";
+import { request as send } from "./requests.js";
 import { TYPES } from "./types.js";
 
 /** Draws a cell, for each style of column that a data type can name. */
@@ -13,6 +14,8 @@ const CELLS = { data: elementCell, text: String, number: String, code: (text) =>
 const column = ([title, style]) => [title, (row) => CELLS[style](row[title === "Rank" ? "index" : title.toLowerCase()], row), style === "number" || (style !== "code" && "prose")];
 const SEARCH_FIELDS = ["db", "match", "type"];
 const UNAVAILABLE = "–";
+/** Longer than the node's own limit, so that its error arrives first. */
+const TIMEOUT_MS = 20_000;
 const JSON_TYPE = "ReJSON-RL";
 
 /** The latest request: its part of the URL, and its `page` or `error` once it has finished. */
@@ -34,7 +37,7 @@ export function load({ argument, redraw }) {
   const form = document.querySelector("form.key-search");
   if (form) for (const [name, value] of Object.entries({ db: db ?? "0", match, type })) form.elements[name].value = value;
   const [path, query] = key === undefined ? ["keys", { match, type, cursor, group: 1 }] : ["key", { key, cursor: at, ...(item && { element: item, offset }) }];
-  fetch(`${location.origin}/${path}?${new URLSearchParams({ db: db ?? "0", ...query })}`, { headers: { "X-Requested-With": "dashboard" } })
+  send(`/${path}?${new URLSearchParams({ db: db ?? "0", ...query })}`, TIMEOUT_MS)
     .then(async (response) => {
       const body = await response.json();
       Object.assign(request, response.ok ? { page: body } : { error: body.error });
