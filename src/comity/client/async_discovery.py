@@ -24,7 +24,7 @@ from comity.client.discovery import (
     Probe,
     TopologyRefresher,
 )
-from comity.client.topology import Member
+from comity.client.member import Member
 from comity.system.dialing import connect_to_any, resolve
 from comity.system.forks import never_destroy
 

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from redis.utils import str_if_bytes
 
-from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace, Member
+from comity.client.member import Member
+from comity.client.topology import LINEARIZABLE, ClusterTopology, Keyspace
 
 IDEMPOTENT_COMMANDS = frozenset(
     {"ECHO", "INFO", "PING", "TIME", "WATCH", "UNWATCH", "SELECT", "SCRIPT EXISTS", "SCRIPT LOAD"}

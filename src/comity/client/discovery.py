@@ -18,8 +18,9 @@ from redis.exceptions import NoPermissionError
 
 from comity.client.commands import CommandRouter
 from comity.client.errors import TRANSIENT_ERRORS, reply_code
+from comity.client.member import Member
 from comity.client.server_check import server_check_in
-from comity.client.topology import ClusterTopology, Member
+from comity.client.topology import ClusterTopology
 from comity.pooling.blocking import run_blocking
 
 REFRESH_INTERVAL_S = 10.0

@@ -19,12 +19,13 @@ from comity.client.commands import CommandArgs, CommandRouter, Request
 from comity.client.discovery import ThreadRefresher, TopologyRefresher
 from comity.client.errors import INDETERMINATE, TRANSIENT_ERRORS, NotDoneError, reply_code
 from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
+from comity.client.member import Member
 from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
 from comity.client.pool import Pool
 from comity.client.retry import REPEAT_AFTER_S, RetryBudget, RetryState
 from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
-from comity.client.topology import ClusterTopology, Member, parse_address
+from comity.client.topology import ClusterTopology, parse_address
 from comity.client.tracing import OPENTELEMETRY, TRACE_COMMAND, CallTracer
 from comity.formats import phrases
 from comity.observe.trace_context import ACTIVE_SPAN

@@ -12,11 +12,12 @@ from comity.client import adapter
 from comity.client.call import Call
 from comity.client.commands import CommandArgs
 from comity.client.errors import reply_code
+from comity.client.member import Member
 from comity.client.near_cache import NearCache
 from comity.client.request_ids import RequestIds
 from comity.client.retry import RetryState
 from comity.client.sessions import Tokens
-from comity.client.topology import ClusterTopology, Member
+from comity.client.topology import ClusterTopology
 from comity.version import ASK_FOR_ERRORS
 
 SUSPECT_AFTER_S = 0.2

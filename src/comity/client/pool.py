@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from comity.client.errors import NotDoneError
 from comity.client.failover import FailoverMixin
-from comity.client.topology import ClusterTopology, Member
+from comity.client.member import Member
+from comity.client.topology import ClusterTopology
 from comity.pooling.fair_pool import FairPool
 from comity.pooling.waiters import Waiter
 

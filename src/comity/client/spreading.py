@@ -10,10 +10,8 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from comity.client.topology import Member
+from comity.client.member import Member
 
 CURSOR_IDLE_S = 300.0
 """How long a node keeps an idle search cursor by default."""

@@ -20,7 +20,7 @@ from comity.client.call import Call
 from comity.client.discovery import TopologyRefresher
 from comity.client.errors import reply_code
 from comity.client.failover import MIN_TIMEOUT_S
-from comity.client.topology import Member
+from comity.client.member import Member
 from comity.observe.trace_context import ACTIVE_SPAN, CallSpan, SpanSource, join_traceparent
 from comity.version import __version__
 

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from comity.client.topology import Member, parse_address
+from comity.client.member import Member
+from comity.client.topology import parse_address
 from comity.parsing.addresses import host_in, join_address, with_brackets
 from comity.parsing.urls import parse_url
 from comity.server.listener import split_address
