@@ -67,6 +67,7 @@ def log_out(page):
     page.click("Log out")
     assert_asks_for_login(page, "You have logged out.")
     assert page.browser.execute_script(STATUS_OF_A_POLL) == 401
+    assert "@" not in page.browser.execute_script("return document.URL"), "a reload would log in again"
     page.click("Log in")
     assert "Theme" not in page.text(), "the browser asks for a login before it shows the page"
 

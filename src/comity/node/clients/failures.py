@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 
@@ -10,7 +11,7 @@ from comity.node.clients.command_info import without_once
 from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import GAP, UNKNOWN, describe_command, describe_error, error_code
 from comity.node.clients.own_traffic import HANDSHAKE, sender_of
-from comity.node.clients.secret_arguments import first_word, redacted_command
+from comity.node.clients.secret_arguments import redacted_command
 from comity.node.clients.wording import reworded
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages.core import Failure, FailureCase
@@ -23,13 +24,15 @@ MAX_CASES = 10
 MAX_TEXT_BYTES = 256
 """The length to which the keys and the reply of a case are cut."""
 MAX_KEYS = 16
+_NAME_END = re.compile(rb"[^\w.-]")
+"""What follows a mistyped name in the same word may be its password."""
 
 Tally = tuple[int, int, str]
 """A count, with the time and the client of the latest occurrence."""
 
 
 class FailureLog:
-    """The recent kinds of failure on one node. Only their cases hold keys and values, and no passwords."""
+    """The recent kinds of failure on one node. Only their cases hold keys and values."""
 
     def __init__(self, context: NodeContext) -> None:
         self.context = context
@@ -92,7 +95,7 @@ def _keys_and_cause(args: Sequence[bytes], reply: bytes, command: str, error: st
     # Without the arguments, only a command that can have no secret ones passes.
     words = list(without_once(args)) if is_as_sent else [command.encode(), b"", b""]
     if is_as_sent and command.endswith(UNKNOWN):
-        mistyped = first_word(words[0] if command == UNKNOWN else words[1])
+        mistyped = _NAME_END.split(words[0 if command == UNKNOWN else 1][:MAX_TEXT_BYTES])[0]
         return b"", error.encode().replace(f"'{GAP}'".encode(), b"'%b'" % mistyped, 1)
     entry = find(words[0])
     if entry is None or redacted_command(words) != words:

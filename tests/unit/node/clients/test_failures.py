@@ -107,6 +107,8 @@ def cases(cluster: Cluster) -> list[tuple[str, str, int]]:
         (("GET",), "", "ERR wrong number of arguments for 'get' command"),
         (("AUHT", SECRET), "", "ERR unknown command 'AUHT', with args beginning with: …"),
         ((f"AUTH {SECRET}",), "", "ERR unknown command 'AUTH', with args beginning with: …"),
+        ((f"AUTH:{SECRET}",), "", "ERR unknown command 'AUTH', with args beginning with: …"),
+        ((f"AUTH\t{SECRET}",), "", "ERR unknown command 'AUTH', with args beginning with: …"),
         (("ACL", "SETUSR", "a", SECRET), "", "ERR unknown subcommand 'SETUSR'. Try … HELP."),
         (("ACL", "SETUSER", "a", SECRET), "", "ERR Error in ACL SETUSER modifier '…': …"),
         (("HELLO", "2", SECRET), "", "ERR Syntax error in HELLO option '…'"),

@@ -67,7 +67,7 @@ function render() {
     else link.removeAttribute("aria-current");
   }
   patchChildren($("zone"), zoneName());
-  patchChildren($("notices"), updateNotices(viewState()));
+  patchChildren($("notices"), isLoggedOut ? [] : updateNotices(viewState()));
   if (!state.cluster) return;
   document.body.classList.toggle("stale", Boolean(state.error));
   showState(...headline(state));
@@ -96,7 +96,7 @@ function askForLogin(reason) {
   Object.assign(state, { cluster: null, shards: [], events: [] });
   historySection.setScope(null);
   $("confirmation").close();
-  for (const id of ["problems", "view", "below", "foot"]) $(id).replaceChildren();
+  for (const id of ["notices", "problems", "view", "below", "foot"]) $(id).replaceChildren();
   $("logout").hidden = true;
   document.body.classList.remove("stale");
   showState("warn", "Not logged in");
@@ -211,6 +211,11 @@ window.onhashchange = () => {
   render();
   loadView().then(render, () => {}); // The next poll reports an unreachable node.
 };
-document.querySelector("nav").append(...ROUTES.map(([name, title]) => element("a", { href: `#${name}` }, title)));
-render();
-poll();
+
+// A password in the page's URL would log the user in again at a reload after a logout. The browser has stored it by now.
+if (new URL(document.URL).username) location.replace(location.origin + location.pathname + location.search + location.hash);
+else {
+  document.querySelector("nav").append(...ROUTES.map(([name, title]) => element("a", { href: `#${name}` }, title)));
+  render();
+  poll();
+}

@@ -2,6 +2,7 @@
 
 import { Filters } from "./filters.js";
 import { formatTime, commandName, element, formatMilliseconds, shownFields, table } from "./page.js";
+import { request } from "./requests.js";
 
 const MAX_RECENT_TRACES = 60;
 const WAL_WRITE = "WAL write";
@@ -95,7 +96,7 @@ let loadedTrace = null;
 export async function load({ argument: name }) {
   if (loadedTrace?.name !== name) loadedTrace = null;
   if (!name || loadedTrace?.isRejected) return;
-  const response = await fetch(`${location.origin}/trace?id=${encodeURIComponent(name)}`);
+  const response = await request(`/trace?id=${encodeURIComponent(name)}`, 10_000);
   if (response.ok) loadedTrace = { name, spans: await response.json() };
   else {
     const { error = `HTTP status ${response.status}` } = await response.json().catch(() => ({}));
