@@ -203,7 +203,10 @@ def test_reshard_names_the_limit_and_its_shards_have_the_numbers_of_events(clust
     assert len(numbers) == 2
     page.click("Events", "//nav")
     page.click("Show routine events")
-    page.browser.find_element(By.CSS_SELECTOR, ".filters input").send_keys("carts")
     for number in numbers:
-        page.wait_for(f"carts (shard {number})", "#view")
+        # Events of several shards can share a row, which names only the first.
+        search = page.browser.find_element(By.CSS_SELECTOR, ".filters input")
+        search.send_keys(Keys.CONTROL, "a")
+        search.send_keys(f"carts (shard {number})")
+        page.wait_for(f"keyspace carts (shard {number})", "#view")
     cluster.settle()
