@@ -6,7 +6,7 @@ groups:
         expr: "up{job='comity'} == 0"
         for: 15s
         annotations:
-          summary: "A cluster member other than a gateway is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST`."
+          summary: "A cluster member other than a gateway is unreachable. If its process is down, read the end of its log and start it. If it runs, check the network. If its data is lost, run `comity deploy rebuild NODE`. If its machine is lost for good, replace it with `comity deploy replace NODE HOST --package WHEEL`."
       - alert: ComityNodeLostData
         expr: "max(comity_absent_peers{cause='lost-data'}) > 0"
         for: 0s

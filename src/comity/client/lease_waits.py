@@ -82,7 +82,7 @@ class Place:
     async def rest(self, until_s: float, stop: Flag) -> bool:
         """Return True when it is time for a request or a look at the slots, or False at `until_s` or `stop`.
 
-        Even a waiter that will be called looks now and then, because nobody announces a deleted slot.
+        Even a waiter that will be called checks now and then, because a deleted slot is not announced.
         """
         runtime = self._runtime
         began_s, pause_s = runtime.now_s(), self._poll_pause_s()

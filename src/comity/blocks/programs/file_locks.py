@@ -1,4 +1,4 @@
-"""Who holds SQLite's locks. They end with the thread or process, as the operating system would see to."""
+"""The holders of SQLite's locks. As on a real system, a lock ends with its thread or process."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class FileLocks:
         return any(map(holds_lock, {each.connection for each in cursors}))
 
     def refuse_if_stuck(self) -> None:
-        """Refuse to blame the program if a coroutine has waited for one that can only go on after it."""
+        """Refuse to blame the program if a coroutine has waited for one that can only continue after it."""
         holders = {*self._transactions.values(), *self._cursors.values()} - {self._loop.life}
         if self._threads.current is None and any(
             isinstance(holder, Life) and holder.is_blocked and self._are_held_by(holder) for holder in holders
@@ -129,7 +129,7 @@ class FileLocks:
                 _rollback(connection)
 
     def _bequeath(self, strand: Strand) -> None:
-        """Leave to its process what others can go on with, and release the rest of a thread that returns."""
+        """Pass a finished thread's locks to its process if others can use them. Release the rest."""
         for connection in [each for each, user in self._transactions.items() if user is strand]:
             if _is_in_transaction(connection) and self._allows_other_threads(connection):
                 self._transactions[connection] = strand.life

@@ -47,7 +47,7 @@ def _instances(base: type) -> list[Any]:
 
 @contextmanager
 def _shielded(files: dict[int, str]) -> Iterator[None]:
-    """Keep the rollbacks of a child from changing the files of transactions that go on in the parent."""
+    """Keep the rollbacks of a child from changing the files of transactions still open in the parent."""
     journals = {path for path in files.values() if path.endswith(_JOURNAL)}
     numbers = [number for number, path in files.items() if {path, path + _JOURNAL} & journals]
     originals = {number: os.dup(number) for number in numbers}

@@ -1,6 +1,6 @@
 """Runs each seed in a fork of the same state, several at once, and yields their outcomes in order.
 
-A child asks for a rerun if it cannot go on where it is: alone, before it changes a file that others may
+A child asks for a rerun if it cannot continue where it is: alone, before it changes a file that others may
 use, or in the parent, for a skip or a breakpoint.
 """
 

@@ -76,7 +76,7 @@ def keeper_of(target: object, modules: Iterable[str]) -> str | None:
 
 @dataclass
 class Origin:
-    """Who has started a thread."""
+    """The origin of a thread."""
 
     modules: tuple[str, ...]
     function: str

@@ -118,7 +118,7 @@ class OsPipes:
             self._nudge()
             return count
         whole = bytes(data)
-        for start in range(0, len(whole), select.PIPE_BUF):  # A pipe that is writable has room for so much.
+        for start in range(0, len(whole), select.PIPE_BUF):  # A writable pipe has room for that much.
             self._await(fd, select.POLLOUT)
             real(fd, whole[start : start + select.PIPE_BUF])
             self._nudge()

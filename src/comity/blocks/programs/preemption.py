@@ -31,7 +31,7 @@ TRAP_CHANCE = 0.2
 TRAP_CHANCE_AFTER_COMMIT = 0.5
 """For the first send after a commit. Nothing makes writes to two systems atomic."""
 _IMPATIENT_CALLS = 4
-"""A trap's chance doubles in about so many calls, so that it also springs in a loop that has run for long."""
+"""A trap's chance doubles in about this many calls, so that it also springs late in a long loop."""
 _FRAMES = 24
 _FOLDER = str(Path(__file__).parent)
 

@@ -122,13 +122,13 @@ class SimulatedItem:
 
     def _obstacle_to_forks(self, fixtures: dict[str, object], snapshot: Snapshot) -> str | None:
         """Return why the seeds must run in pytest's own process, as a clause."""
-        config, wish = self._item.config, self._options["fork"]
+        config, choice = self._item.config, self._options["fork"]
         if sys.platform != "linux":
             return "only Linux forks them"
         if config.getoption("usepdb", default=False) or not can_fork():
             return "a debugger is in use"
-        if wish is not None:
-            return None if wish else "the marker says fork=False"
+        if choice is not None:
+            return None if choice else "the marker says fork=False"
         asked = {name for each in self._fixtures for name in each.argnames}
         used = {*self._arguments, *self._item.funcargs.keys() - {"request"}}
         if names := sorted(used & _FOR_THE_PARENT | asked & _RECORDERS):

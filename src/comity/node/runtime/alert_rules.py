@@ -494,7 +494,7 @@ RULES = (
         "If its process is down, read the end of its log and start it. If it runs, check the network. If its "
         "data is lost, run `comity deploy rebuild NODE`. If its "
         "machine is lost for good, [replace it](../operating/replacing-a-node.md) with "
-        "`comity deploy replace NODE HOST`.",
+        "`comity deploy replace NODE HOST --package WHEEL`.",
         "up{job='comity'} == 0",
         unreachable_nodes,
         topic="nodes",

@@ -83,7 +83,7 @@ def copy_directory(node: Node, release: Release) -> str:
 
 
 def is_needed(deployment: Deployment, release: Release) -> bool:
-    """Return whether the cluster's data may be below the floor. Refuse if a finalization would mend that."""
+    """Return whether the cluster's data may be below the floor. Refuse if a finalization would fix that."""
     seen = deployment.cluster.statuses()
     if any(each.status and each.status.format >= FLOOR for each in seen):
         return False

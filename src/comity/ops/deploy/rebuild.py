@@ -123,7 +123,7 @@ def _reachable_server(survey: Survey, node: int) -> Node:
     if old not in survey.members:
         refuse(f"node {node} is not a member; add its host with comity deploy add")
     if error := survey.deployment.login_error(old):
-        refuse(f"{error}\nif the host is lost, run comity deploy replace {node} HOST")
+        refuse(f"{error}\nif the host is lost, run comity deploy replace {node} HOST --package WHEEL")
     return old
 
 

@@ -21,7 +21,7 @@ BACKOFF_RESET_S = 60.0
 class Child(ServerProcess):
     """A process of `comity up`, with an exponential restart backoff.
 
-    Without a `name` it is a node, which stops when this process exits. Any other `command` must see to that.
+    Without a `name` it is a node, which stops when this process exits. Any other `command` must do so itself.
     """
 
     def __init__(

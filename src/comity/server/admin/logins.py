@@ -14,7 +14,7 @@ from comity.server.admin.http import Request, Response, error_response, json_res
 
 LOGOUT_PATH = "/logout"
 PLACEHOLDER = "Basic " + base64.b64encode(b"logged out:none").decode()
-"""Credentials that count as none. They are nobody's, because a user's name has no space."""
+"""Credentials that count as none. No user has them, because a user's name has no space."""
 
 
 def authorization_of(request: Request) -> str:

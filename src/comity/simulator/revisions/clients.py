@@ -166,7 +166,7 @@ class Clients:
             self.watched[link] = self._ledger.last_revision
 
     def watch(self, link: Connection, pause_ms: int) -> Steps[None]:
-        """Follow a span. A watcher that is told of a compaction lists it, and goes on from there."""
+        """Follow a span. A watcher that meets a compaction lists it, and continues from there."""
         span, page_bytes = self._span(), self._stream.pick(PAGE_BYTES)
         self.watched[link] = FIRST_REVISION
         while self.is_watching:
