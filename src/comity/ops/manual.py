@@ -14,14 +14,19 @@ _FENCE_OR_HEADING = re.compile(r"^ *```.*?^ *```|^(#+) ([^\n]*)", re.DOTALL | re
 """Matches code blocks too, so that a comment in one is not taken for a heading."""
 
 
+def folder() -> Path:
+    """Return the manual's folder. A wheel has it inside the package, and a clone has it beside `src`."""
+    for each in (_PACKAGE / "docs", _PACKAGE.parents[1] / "docs"):
+        if any(each.rglob("*.md")):
+            return each
+    raise CommandError("this installation has no manual; read docs/ in comity's repository", 1)
+
+
 def pages() -> dict[str, Path]:
     """Return the manual's files by page name, such as `operating/backup`."""
-    # A wheel has the manual inside the package, and a clone has it beside `src`.
-    for folder in (_PACKAGE / "docs", _PACKAGE.parents[1] / "docs"):
-        if files := sorted(folder.rglob("*.md")):
-            named = {file.relative_to(folder).with_suffix("").as_posix(): file for file in files}
-            return named | {CHANGELOG: folder.with_name("CHANGELOG.md")}
-    raise CommandError("this installation has no manual; read docs/ in comity's repository", 1)
+    top = folder()
+    named = {file.relative_to(top).with_suffix("").as_posix(): file for file in sorted(top.rglob("*.md"))}
+    return named | {CHANGELOG: top.with_name("CHANGELOG.md")}
 
 
 def read(reference: str) -> str:

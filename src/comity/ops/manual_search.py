@@ -1,18 +1,20 @@
 """Searches the manual with SQLite's FTS5, which stems the words and ranks the sections by BM25.
 
-The index is built in memory for each search, so it is never out of date.
+The index is built in memory for each search, so it is never out of date. A newcomer rarely asks in the
+manual's own words, so a section is also found by its phrases in the subject index, `search-terms.toml`.
 """
 
 from __future__ import annotations
 
 import re
 import sqlite3
+import tomllib
 from collections.abc import Iterator
 from contextlib import closing
 from typing import NamedTuple
 
 from comity.ops.errors import CommandError
-from comity.ops.manual import CHANGELOG, pages, sections, title
+from comity.ops.manual import CHANGELOG, folder, pages, sections, title
 
 MAX_HITS = 10
 
@@ -42,13 +44,22 @@ _MARKUP = re.compile(r"<!--.*?-->|^ *```\w*|^\|[-:| ]+$|\*\*|`", re.MULTILINE)
 
 _CREATE = """
     CREATE VIRTUAL TABLE manual
-    USING fts5(page, heading, body, reference UNINDEXED, weight UNINDEXED, tokenize=porter)
+    USING fts5(page, heading, terms, body, reference UNINDEXED, weight UNINDEXED, tokenize=porter);
+    CREATE VIRTUAL TABLE subjects USING fts5(page, heading, terms, tokenize=porter);
 """
+_COPY_SUBJECTS = (
+    "INSERT INTO subjects (rowid, page, heading, terms) SELECT rowid, page, heading, terms FROM manual"
+)
 _SELECT = """
-    SELECT reference, snippet(manual, 2, '', '', '...', 28) FROM manual WHERE manual MATCH ?
-    ORDER BY bm25(manual, 2, 4, 1) * weight, reference LIMIT ?
+    WITH subject AS MATERIALIZED
+    (SELECT rowid, bm25(subjects) AS score FROM subjects WHERE subjects MATCH :query)
+    SELECT reference, snippet(manual, 3, '', '', '...', 28)
+    FROM manual LEFT JOIN subject ON subject.rowid = manual.rowid WHERE manual MATCH :query
+    ORDER BY bm25(manual, 2, 2, 2, 1) * weight + coalesce(score, 0), reference LIMIT :limit
 """
-"""A word counts twice in the page's title, and four times in the section's heading."""
+"""The words that say what a section is about count twice. They are also scored alone, because BM25 would
+otherwise discount them in a long section.
+"""
 
 
 class Hit(NamedTuple):
@@ -68,17 +79,25 @@ def best_sections(question: str) -> list[Hit]:
     if not keywords:
         raise CommandError(f"no section matches {question!r}, which has no words", 1)
     with closing(sqlite3.connect(":memory:")) as index:
-        index.execute(_CREATE)
-        index.executemany("INSERT INTO manual VALUES (?, ?, ?, ?, ?)", _rows())
+        index.executescript(_CREATE)
+        index.executemany("INSERT INTO manual VALUES (?, ?, ?, ?, ?, ?)", _rows())
+        index.execute(_COPY_SUBJECTS)
         query = " OR ".join(f'"{word}"' for word in keywords)
-        hits = [Hit(*row) for row in index.execute(_SELECT, (query, MAX_HITS))]
+        hits = [Hit(*row) for row in index.execute(_SELECT, {"query": query, "limit": MAX_HITS})]
     if not hits:
         raise CommandError(f"no section matches {question!r}; try other words", 1)
     return hits
 
 
-def _rows() -> Iterator[tuple[str, str, str, str, float]]:
+def subject_index() -> dict[str, str]:
+    """Return the phrases that lead to a section, by `PAGE#SECTION`."""
+    by_page = tomllib.loads((folder() / "search-terms.toml").read_text(encoding="utf-8"))
+    return {f"{page}#{anchor}": terms for page, each in by_page.items() for anchor, terms in each.items()}
+
+
+def _rows() -> Iterator[tuple[str, str, str, str, str, float]]:
     """Yield the index's row for each section that has text of its own."""
+    terms = subject_index()
     for name, file in pages().items():
         if name in _NOT_SEARCHED:
             continue
@@ -86,4 +105,5 @@ def _rows() -> Iterator[tuple[str, str, str, str, float]]:
         for anchor, text in sections(file.read_text(encoding="utf-8"), with_subsections=False).items():
             heading, _, body = text.partition("\n")
             if words := _MARKUP.sub("", _LINK.sub(r"\1", body)).split():
-                yield page, heading, " ".join(words), f"{name}#{anchor}", weight
+                reference = f"{name}#{anchor}"
+                yield page, heading, terms.get(reference, ""), " ".join(words), reference, weight

@@ -10,7 +10,7 @@ from tests.support.cli_output import run_cli
 from comity.learn.tour.steps import LESSONS
 from comity.ops import manual
 from comity.ops.errors import CommandError
-from comity.ops.manual_search import MAX_HITS, best_sections
+from comity.ops.manual_search import MAX_HITS, best_sections, subject_index
 
 SOURCE = Path(__file__).parents[3] / "src" / "comity"
 CITATION = re.compile(r"comity manual\s+([\w-]+/[\w/#-]+)")
@@ -123,10 +123,24 @@ def test_search_lists_readable_sections_with_excerpts_and_the_best_first(
         ("My TLS certificates expire next week; how do I renew them?", "operating/tls#renewal"),
         ("What happens when a node's disk fills up?", "reference/node-errors#full-disk"),
         ("Does redis_exporter work, and which fields of INFO are real?", "reference/info#info-and-memory"),
+        ("What is the biggest value that I can store?", "reference/limits#maximum-value-and-request-size"),
+        (
+            "One machine died for good; how do I put in a new one?",
+            "operating/replacing-a-node#replacing-a-node",
+        ),
     ],
 )
 def test_question_in_plain_words_finds_its_section(question: str, section: str) -> None:
     assert section in [each.reference for each in best_sections(question)[:3]]
+
+
+def test_subject_index_names_only_sections_that_exist() -> None:
+    known = {
+        f"{name}#{anchor}"
+        for name, file in manual.pages().items()
+        for anchor in manual.sections(file.read_text())
+    }
+    assert subject_index().keys() - known == set(), "update search-terms.toml in docs"
 
 
 @pytest.fixture
@@ -135,6 +149,12 @@ def small_manual(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
     text = "# Page\n\nIt is not near.\n\n## Keys\n\nA node **rotates** its [`key`](hidden.md).\n"
     (tmp_path / "docs" / "page.md").write_text(text)
+    (tmp_path / "docs" / "search-terms.toml").write_text('[page]\nkeys = "change secrets"\n')
+
+
+@pytest.mark.usefixtures("small_manual")
+def test_subject_index_finds_a_section_but_stays_out_of_its_excerpt() -> None:
+    assert best_sections("How do I change a secret?") == [("page#keys", "A node rotates its key.")]
 
 
 @pytest.mark.usefixtures("small_manual")
