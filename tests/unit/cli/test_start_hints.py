@@ -12,6 +12,7 @@ from tests.support.replies import parse_reply
 from comity.cli import certs, member, restore
 from comity.ops.login import Login
 from comity.ops.node_status import NodeStatus
+from comity.server.config import ServerConfig
 from comity.server.pki_dir import create_pki_directory
 
 
@@ -26,6 +27,13 @@ def test_member_add_hint_lists_the_members_and_mentions_the_settings_file() -> N
 def test_restore_hint_names_the_tls_option_only_if_the_cluster_had_users(cluster: str, option: str) -> None:
     assert f"add {option}" in restore._start_hint(Path("d"), cluster, "", has_users=True)
     assert option not in restore._start_hint(Path("d"), cluster, "", has_users=False)
+
+
+@pytest.mark.parametrize("secrets", ["", "node-1"])
+def test_restore_hint_ends_with_a_new_backup_and_says_which_password_works(secrets: str) -> None:
+    hint = restore._next_steps(ServerConfig(secrets=secrets), "comity.toml")
+    assert "backup to a new target" in hint.splitlines()[-1]
+    assert ("admin's password in the backup" in hint) == bool(secrets)
 
 
 @pytest.mark.slow
