@@ -99,8 +99,7 @@ def _change_hold(url: str, verb: str) -> None:
     # A node of the earlier release would not know the command.
     upgraded = [each for each in seen if each.status and each.status.upgrade]
     if not upgraded:
-        advice = _advice(_upgrade_state(seen), url)
-        fail("upgrade", f"nothing was done: no node knows of an upgrade that finalizes itself; {advice}", 1)
+        fail("upgrade", f"nothing was done: {_why_no_hold(_upgrade_state(seen), url)}", 1)
     node = max(upgraded, key=lambda each: each.is_ready)
     try:
         with connect(node.redis) as client:
@@ -108,6 +107,14 @@ def _change_hold(url: str, verb: str) -> None:
     except (redis.RedisError, OSError) as error:
         reason = f"node {node.node}: {explain_error(error)}"
         fail("upgrade", f"{reason}; `comity upgrade status` shows whether there is a hold", 1)
+
+
+def _why_no_hold(found: dict[str, Any], url: str) -> str:
+    if found["state"] != "final":
+        return f"no node knows of an upgrade that finalizes itself; {_advice(found, url)}"
+    if found["newest"] < SUPPORTED.newest:
+        return "no node runs the new release yet; upgrade one node, and then repeat this command"
+    return f"no upgrade is in progress; {_advice(found, url)}"
 
 
 @app.command()
@@ -122,8 +129,11 @@ def finalize(url: Url = "") -> None:
       comity upgrade finalize
     """
     found = _upgrade_state(_members(url))
-    if found["waits_for"] or (found["upgrade"] and found["upgrade"].is_held):
+    if found["upgrade"] and found["upgrade"].is_held:
         fail("upgrade", f"nothing was done: {_advice(found, url)}", 1)
+    if found["waits_for"]:
+        # The time that is left is no obstacle to this command.
+        fail("upgrade", f"nothing was done: {_advice(found | {'upgrade': None}, url)}", 1)
     if found["state"] == "final":
         typer.echo(_advice(found, url))
     else:
