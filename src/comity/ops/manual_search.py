@@ -74,7 +74,7 @@ def best_sections(question: str) -> list[Hit]:
 
     Nothing in `question` is query syntax. Raise `CommandError` if no section has any of its words.
     """
-    words = list(dict.fromkeys(re.findall(r"\w+", question.lower())))
+    words = list(dict.fromkeys(re.findall(r"\w+(?:\.\w+)*", question.lower())))  # 0.5.0 is one phrase.
     keywords = [word for word in words if word not in _STOP_WORDS] or words
     if not keywords:
         raise CommandError(f"no section matches {question!r}, which has no words", 1)
