@@ -139,7 +139,7 @@ def test_patroni_keeps_its_primary_and_fails_over_when_the_primary_dies(endpoint
 
 
 @pytest.mark.soak
-def test_patroni_pair_moves_from_etcd_without_restarting_postgresql():
+def test_patroni_pair_moves_from_etcd_and_back_without_restarting_postgresql(tmp_path):
     """These are the steps of docs/getting-started/migrating-from-etcd.md."""
     with comity_endpoints() as new, etcd_endpoints(1) as old, patroni_pair(old.addresses) as pair:
         primary, replica = pair
@@ -164,6 +164,27 @@ def test_patroni_pair_moves_from_etcd_without_restarting_postgresql():
         replica.wait_for("primary")
         primary.wait_for("replica")
         assert new.etcdctl("get", "/service/pair/leader", "--print-value-only") == f"{replica.name}\n"
+
+        # etcd has seen neither the switchover nor this change.
+        primary.patronictl("edit-config", "--force", "--pg", "work_mem=8MB")
+        started = [server.sql("SELECT pg_postmaster_start_time()") for server in pair]
+        old.servers[0].start()
+        old.wait_ready()
+        primary.patronictl("pause", "--wait")
+        settings = tmp_path / "settings.yml"
+        settings.write_text(primary.patronictl("show-config"))
+        for server in pair:
+            server.process.stop()
+        for server, role in ((replica, "primary"), (primary, "replica")):
+            server.configure(old.addresses)
+            server.process.start()
+            server.wait_for(role)
+        primary.patronictl("edit-config", "--force", "--replace", settings)
+        primary.patronictl("resume", "--wait")
+
+        assert [server.sql("SELECT pg_postmaster_start_time()") for server in pair] == started
+        assert "work_mem: 8MB" in primary.patronictl("show-config")
+        assert old.etcdctl("get", "/service/pair/leader", "--print-value-only") == f"{replica.name}\n"
 
 
 def start_vault(stack, name, endpoints, directory):
