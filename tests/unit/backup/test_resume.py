@@ -471,6 +471,25 @@ def with_late_uploads(path):
     return site, old
 
 
+def test_process_that_is_replaced_while_it_starts_supersedes_nothing(tmp_path, monkeypatch):
+    site, spools = Site(tmp_path), []
+
+    def overtaken(spool):
+        found = resume.find_continuation(spool)
+        monkeypatch.undo()
+        site.start("b")
+        site.write()
+        spools.append(spool)
+        site.point()
+        return found
+
+    monkeypatch.setattr("comity.backup.service.find_continuation", overtaken)
+    site.start("a")
+    assert spools[0].upload_queued()
+    newest = newest_recovery_point(site.backup.archive.list_packs(), NEVER, WHOLE)
+    assert image_contents(site.backup.image(newest)) == site.data
+
+
 def test_outdated_spool_replaces_no_segment_that_a_later_process_has_built_on(tmp_path):
     site = Site(tmp_path)
     for host in "ba":
