@@ -97,11 +97,15 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
     printed = ""
     for machine, line in commands(BY_HAND, "Restoring by hand"):
         if line.startswith("comity member add 2"):
+            assert "pass the --join-token" in site.run(2, SERVE, fails=True)
+            (site.root(2) / "etc/comity-secrets/expect-data").unlink()  # As on a new host.
             assert site.rewrite(2, line) in site.run(2, SERVE, fails=True)
             assert "only one node is restored" in site.run(2, f"{RESTORE} {BACKUP_KEY}", fails=True)
             assert not list((site.root(2) / "var/lib/comity").iterdir())
         if line.startswith("comity-secrets/node-3/"):
-            assert "move its contents aside" in site.run(3, f"{SERVE} --join-token TOKEN", fails=True)
+            # With a new master key, the node cannot read which cluster its old data belongs to.
+            refusal = "move its contents aside" if secrets == "kept" else "current master key"
+            assert refusal in site.run(3, f"{SERVE} --join-token TOKEN", fails=True)
             move_data_aside(site, 3)
         if line.startswith(("comity member add", "comity member promote")):
             assert site.rewrite(machine, line) in printed
