@@ -471,7 +471,8 @@ def with_late_uploads(path):
     return site, old
 
 
-def test_process_that_is_replaced_while_it_starts_supersedes_nothing(tmp_path, monkeypatch):
+@pytest.mark.parametrize("lost_requests", [0, 5])
+def test_process_that_is_replaced_while_it_starts_supersedes_nothing(tmp_path, monkeypatch, lost_requests):
     site, spools = Site(tmp_path), []
 
     def overtaken(spool):
@@ -481,6 +482,8 @@ def test_process_that_is_replaced_while_it_starts_supersedes_nothing(tmp_path, m
         site.write()
         spools.append(spool)
         site.point()
+        request, losses = site.backup.request, [{}] * lost_requests
+        monkeypatch.setattr(site.backup, "request", lambda *args: losses.pop() if losses else request(*args))
         return found
 
     monkeypatch.setattr("comity.backup.service.find_continuation", overtaken)
