@@ -39,6 +39,8 @@ _WEIGHTS = {
 _BACKGROUND_WEIGHT = 0.6
 """A folder's factor for scores. The guides answer most questions, and link to the other pages."""
 
+_WORD = re.compile(r"(?<=--)\w+(?:-\w+)+|\d+(?:\.\d+)+|\w+")
+"""A flag or a version number is searched as one phrase."""
 _LINK = re.compile(r"\[([^\]]*)\]\([^)]*\)")
 _MARKUP = re.compile(r"<!--.*?-->|^ *```\w*|^\|[-:| ]+$|\*\*|`", re.MULTILINE)
 
@@ -74,7 +76,7 @@ def best_sections(question: str) -> list[Hit]:
 
     Nothing in `question` is query syntax. Raise `CommandError` if no section has any of its words.
     """
-    words = list(dict.fromkeys(re.findall(r"\w+(?:\.\w+)*", question.lower())))  # 0.5.0 is one phrase.
+    words = list(dict.fromkeys(_WORD.findall(question.lower())))
     keywords = [word for word in words if word not in _STOP_WORDS] or words
     if not keywords:
         raise CommandError(f"no section matches {question!r}, which has no words", 1)

@@ -124,6 +124,8 @@ def test_search_lists_readable_sections_with_excerpts_and_the_best_first(
         ("What happens when a node's disk fills up?", "reference/node-errors#full-disk"),
         ("Does redis_exporter work, and which fields of INFO are real?", "reference/info#info-and-memory"),
         ("Can I upgrade from 0.5.0?", "reference/earlier-releases#upgrading-from-earlier-releases"),
+        ("comity.client.leases.Lease", "developing/leases#leases-and-distributed-locks"),
+        ("--raise-format", "reference/earlier-releases#a-cluster"),
         ("What is the biggest value that I can store?", "reference/limits#maximum-value-and-request-size"),
         (
             "One machine died for good; how do I put in a new one?",
