@@ -6,7 +6,7 @@ import pytest
 import typer
 
 from comity.backup import targets
-from comity.backup.archive import Archive
+from comity.backup.format import WHOLE, PackName
 from comity.cli import backup
 from comity.node.runtime.messages.backup import Progress
 from comity.ops import backup_control
@@ -53,6 +53,7 @@ def test_denied_directory_names_the_account_the_host_and_the_owner(monkeypatch, 
 
 def test_parent_of_backups_names_the_folders_that_hold_them(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(backup_control, "backup_progress", lambda _: None)
-    Archive(targets.target_at((tmp_path / "comity").as_uri()), b"").reserve_for_cluster("c")
-    (tmp_path / "other").mkdir()
+    for folder, name in (("comity", PackName("run", 2, 1, 1700000000000, WHOLE)), ("shoes", "label")):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / str(name)).touch()
     assert error_of(capsys, tmp_path.as_uri()).rstrip().endswith(f"but there is one in {tmp_path}/comity")
