@@ -7,8 +7,10 @@ import json
 import pytest
 from tests.support.backend_cluster import BackendCluster
 from tests.support.memory_client import OK, Client, started
+from tests.support.waiting import run_until
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_SPARED_KEYSPACES, Formats
+from comity.keyspaces import migrations
 
 WITHOUT_MARKS = Formats(FIRST, WITH_SPARED_KEYSPACES - 1)
 FLUSHES = [
@@ -43,6 +45,17 @@ def test_flush_spares_only_marked_keyspaces(commands, flush, left):
     assert client("MSET k v none:k v none:j v db:k v all:k v") == OK
     assert client.pipeline(*[each.format(flush) for each in commands])[-1] in (OK, [OK])
     assert sorted(client("KEYS *")) == left
+
+
+def test_frozen_shard_of_a_scripts_flush_is_found_again_by_its_number(monkeypatch):
+    """Otherwise a script that meets the freeze fails with LOADING, instead of waiting for the cutover."""
+    cluster = started(1, BackendCluster)
+    client, router = client_of(cluster, "moving"), cluster.hosts[1].router
+    monkeypatch.setattr(migrations, "cut_over", lambda *_: None)
+    client.send("KEYSPACE ALTER moving SHARDS 2")
+    run_until(cluster.run, lambda: router.migrating_placeholder in router.flushed_groups())
+    groups = list(router.flushed_groups())
+    assert [router.serving_handle(each.number) for each in groups] == groups
 
 
 @pytest.mark.slow
