@@ -118,8 +118,8 @@ def _discover_nodes(data: Path, elsewhere: bool) -> tuple[list[LocalNode], str]:
     For an empty directory, assume the default three nodes, unless `elsewhere` says that --url named a
     cluster.
     """
-    if identity := identity_of(str(data)):
-        successor = read_replacement(data)
+    identity, successor = identity_of(str(data)), read_replacement(data)
+    if identity or successor:
         place = successor.place if successor else identity.get("node", 1)
         return [LocalNode(place, data, [])], ",".join(initial_redis_addresses(str(data)))
     url, places = url_of(data), node_directories(data)

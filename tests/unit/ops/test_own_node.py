@@ -15,6 +15,7 @@ from comity.ops.own_node import own_settings, redis_addresses, url_for_node
 from comity.ops.profile import save_profile
 from comity.ops.rebuild import procedure
 from comity.ops.redis_connection import LOGIN_REQUIRED
+from comity.server.replacement import Replacement
 
 SETTINGS = """node = 2
 redis = "two:1"
@@ -104,3 +105,26 @@ def test_doctor_checks_the_installed_node_unasked_only_if_it_can(
     with pytest.raises(typer.Exit) as raised:
         doctor.doctor(url=url)
     assert (raised.value.exit_code, checked == [2]) == (0, is_checked)
+
+
+@pytest.fixture
+def half_rebuilt():
+    """A directory whose node has moved its old files aside, and has no identity file yet."""
+    Path("comity.toml").unlink()
+    Path("data").mkdir()
+    Replacement(place=2, node=1002, replaces=2, members="1=one:2/one:1,1002=two:2/two:1").write(Path("data"))
+    return Path("data")
+
+
+def test_resumed_rebuild_asks_its_own_cluster_and_not_the_default_one(monkeypatch, half_rebuilt):
+    monkeypatch.setattr(procedure, "ELECTION_TIMEOUT_S", -1)
+    monkeypatch.setattr(procedure, "query_cluster_state", lambda url: f"asked {url}")
+    with pytest.raises(CommandError, match="asked redis://one:1,two:1"):
+        procedure.rebuild_node(2, half_rebuilt, "", force=False, timeout_s=0, report=print)
+
+
+def test_doctor_finds_the_node_and_cluster_of_a_half_rebuilt_directory(half_rebuilt):
+    assert doctor._discover_nodes(half_rebuilt, False) == (
+        [doctor.LocalNode(2, half_rebuilt, [])],
+        "one:1,two:1",
+    )

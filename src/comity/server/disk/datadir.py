@@ -103,9 +103,13 @@ def identity_of(path: str) -> dict[str, Any]:
 
 
 def initial_redis_addresses(path: str) -> list[str]:
-    """Return the Redis addresses of the initial members that a directory records."""
-    members = str(identity_of(path).get("members", "")).split(",")
-    return [address for member in members if (address := member.partition("/")[2])]
+    """Return the Redis addresses of the initial members that a directory records. During a rebuild, it may
+    have only those of the replacement. Raises `CorruptDataError`.
+    """
+    members = str(identity_of(path).get("members", ""))
+    if not members and (replacement := read_replacement(path)):
+        members = replacement.members
+    return [address for member in members.split(",") if (address := member.partition("/")[2])]
 
 
 def durable_sequence_in(path: str) -> int:
