@@ -13,7 +13,8 @@ from comity.protocols.engine.contract import Rejected
 from comity.server.external import connect
 from comity.units import KIB, MIB
 
-QUOTA_BYTES = 32 * MIB
+QUOTA_BYTES = 128 * MIB
+"""Its last quarter must also hold the free pages of etcd's file, and the writes that it has yet to count."""
 
 
 @pytest.fixture
