@@ -10,6 +10,7 @@ from tests.support.memory_client import OK, Client, started
 
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS
 from comity.node.groups.keyed import key_walks
+from comity.simulator.runtime.external_backend import SimulatedEngine
 
 KEYS = [b"users:%d" % number for number in range(200)]
 BACKEND = "engine URL simulated://engine"
@@ -84,7 +85,8 @@ def test_dbsize_counts_each_key_once_while_the_source_of_a_migration_still_has_i
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["quorum", BACKEND])
-def test_dbsize_without_a_log_is_exact_for_many_keys(mode):
+def test_dbsize_without_a_log_is_exact_for_many_keys(monkeypatch, mode):
+    monkeypatch.setattr(SimulatedEngine, "answer_rows", 99)  # Each of its replies sorts all rows.
     cluster = started(1, BackendCluster)
     cluster.migrate(f"CREATE users REPLICATION {mode}")
     client, count = Client(cluster), 7 * key_walks.PAGE_RECORDS + 1
