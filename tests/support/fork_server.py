@@ -21,6 +21,7 @@ MODULES = (
     *("comity.cli.main", "comity.cli.serve", "comity.observe.log", "comity.ops.gateway"),
     *("comity.server.node", "comity.server.admin.routes", "comity.store.engines.rocksdb"),
     *("comity.client", "uvloop", "snowballstemmer", "redis", "rich.console", "rich.table"),
+    *("pydantic.fields", "pydantic.main", "pydantic.type_adapter", "encodings.idna"),
 )
 """Importing these must start no thread, and keep nothing that differs between processes."""
 
