@@ -20,6 +20,7 @@ pytest_plugins = [
     "tests.cpu_times",
     "tests.forks",
     "tests.isolation",
+    "tests.process_logs",
     "tests.shared_clusters",
     "tests.skip_policy",
     "tests.stalls",
