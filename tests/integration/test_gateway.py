@@ -105,7 +105,7 @@ def test_wiped_gateway_serves_again_and_stores_no_value_of_an_isolated_database(
 
         def push() -> int:
             gateway.start()
-            # Once wiped, it starts up to three times.
+            # A wiped gateway restarts itself once or twice before it serves.
             until("the gateway is healthy", gateway.healthy, 3 * 30)
             with gateway.client(10.0) as client:
                 return client.rpush("jobs", "a-private-value")

@@ -134,6 +134,6 @@ def test_gateway_of_an_abandoned_history_stops_until_its_directory_is_emptied(tm
         for _ in range(2):
             assert "start it on an empty one" in output_after_stopping(gateway)
         shutil.rmtree(gateway.data)
-        # It restarts once it is readmitted, and again if it has had a higher incarnation.
+        # A wiped gateway restarts itself once or twice before it serves.
         gateway.start().ready(3 * TIMEOUT_S)
         assert gateway.call("MGET", "price", "lock", "stock") == [b"after", b"A", None]
