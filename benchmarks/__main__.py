@@ -1,7 +1,5 @@
 """Run the benchmarks, compare the results with their targets, and write them to results/."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

@@ -4,8 +4,6 @@ A figure is the CPU time of all nodes in ms, as the median of several rounds, or
 flushes stand in for a longer life. The exit code is 1 if a row is over twice as high in the aged store.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

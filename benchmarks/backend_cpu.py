@@ -5,8 +5,6 @@ turns on one server, each with its own keys, and the process that is not measure
 that of all the server's processes, without the pooler. Each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

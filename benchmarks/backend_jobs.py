@@ -3,8 +3,6 @@
 The CPU time is that of the three nodes, without PostgreSQL's. Each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

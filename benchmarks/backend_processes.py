@@ -4,8 +4,6 @@ By default each commit takes 50 ms, as with a distant synchronous standby, so th
 this machine's cores. Each figure is the median of the rounds. Multixacts are counted with three processes.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -4,8 +4,6 @@ Two clusters receive the same load alternately, and one of them is backed up on 
 roles halfway through.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The cost of Byzantine fault tolerance: `byzantine` against `raft`, alternating on the same four nodes."""
 
-from __future__ import annotations
-
 import json
 import socket
 import timeit

@@ -4,8 +4,6 @@ python -m benchmarks.campaigns overhead [--seeds 25] [--rounds 2]
 python -m benchmarks.campaigns history [--operations 20000000] [--backend dask]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

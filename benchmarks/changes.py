@@ -11,8 +11,6 @@ the delay, so the table shows it. An event is one change that one watcher receiv
 Use an idle machine. The exit code is 1 if the feed adds more to SET than the goal allows.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

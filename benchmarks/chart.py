@@ -1,7 +1,5 @@
 """SVG charts of the results: one panel per workload, one bar per system, and one dot per round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

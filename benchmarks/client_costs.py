@@ -1,7 +1,5 @@
 """The fault-free overhead of `comity.Client`, its near cache, and a gateway."""
 
-from __future__ import annotations
-
 import resource
 import socket
 import time

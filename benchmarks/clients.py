@@ -4,8 +4,6 @@ Each client retries after an error and has two counters. One receives a plain IN
 that the docs recommend: plain INCR for `comity.Client` and the gateway, and CLIENT ONCE otherwise.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Transactions under key contention, and lock wait times after a coordinator crash."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import threading

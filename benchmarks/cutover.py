@@ -10,8 +10,6 @@ counters must also equal the increments that Valkey acknowledged.
 Use an idle machine. The exit code is 1 if a key differs, or the pause or the memory exceeds its goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The dashboard's page load time and failure detection time in a real browser, while 64 clients write."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """External backends: etcd through comity against its own Go client, and job queues in PostgreSQL."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

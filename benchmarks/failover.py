@@ -1,7 +1,5 @@
 """Failover time: how long a client of another node gets no write acknowledged after the leader fails."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

@@ -13,8 +13,6 @@ The floor is not a usable store. It has no elections, catch-up, compaction, stor
 limits or metrics, and no other commands.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -7,8 +7,6 @@ both sizes in alternating order, and the ratio is the median over the rounds.
 The exit code is 1 if a ratio exceeds the goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

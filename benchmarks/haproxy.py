@@ -1,7 +1,5 @@
 """Runs the shipped HAProxy configuration in front of a cluster on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

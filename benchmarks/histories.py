@@ -2,8 +2,6 @@
 COUNT > FILE.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -4,8 +4,6 @@
 processes of `comity up`, side by side with those of another checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Adding a node to a loaded cluster: the time to rebalance, and the effect on client latency."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -6,8 +6,6 @@ order, and the ratio is the median over the rounds. Kvrocks, with one node, is m
 Use an idle machine. The exit code is 1 if a ratio of comity exceeds the goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

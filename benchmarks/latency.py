@@ -6,8 +6,6 @@ share 32 connections to the leader. A latency counts from when the request was d
 request that arrives during it. comity's metrics are fetched every 15 s. Use an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

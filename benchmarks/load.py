@@ -1,7 +1,5 @@
 """Load generators: redis-benchmark and BullMQ for the Redis protocol, and etcd's own Go client for etcd."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Process and machine statistics, read from Linux's /proc."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

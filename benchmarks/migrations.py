@@ -1,7 +1,5 @@
 """Client latency while a keyspace is split, migrated, merged and switched to other replication modes."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -6,8 +6,6 @@ times. Tracing cannot be compressed. Instead, two clusters run concurrently with
 alternate in tracing more, so that noise affects both equally.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -4,8 +4,6 @@ Each client sends one pipeline at a time to a keyspace of four shards. A row is 
 pipeline. The builds take turns on clusters that stay up, and each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import sys

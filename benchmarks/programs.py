@@ -1,7 +1,5 @@
 """Finds the programs that the benchmarks need, and installs missing ones into a cache without root."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

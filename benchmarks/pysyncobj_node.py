@@ -3,8 +3,6 @@
 python pysyncobj_node.py PACKAGES PORT OTHER_PORT... --calls N --in-flight N
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -7,8 +7,6 @@ python -m benchmarks.replicated pauses [--orders N]   the longest calls and peak
 The callers run in the leader's process. CPU time is that of all three processes. `pauses` uses one process.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 python benchmarks/replicated_costs.py   run it with the Python of each release that is to be compared
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections import defaultdict

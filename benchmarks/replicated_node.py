@@ -3,8 +3,6 @@
 python replicated_node.py SYSTEM PACKAGES DIRECTORY PEER,PEER,PEER NODE
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The `pauses` benchmark of `benchmarks.replicated`: what a large snapshot costs the callers of one copy."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

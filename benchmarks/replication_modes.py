@@ -6,8 +6,6 @@ few cores, so each read row has a companion that divides the reads by the busies
 estimates the throughput with one machine per node.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 from collections.abc import Callable

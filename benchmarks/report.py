@@ -1,7 +1,5 @@
 """Tables of the results, for the terminal and in Markdown for docs/reference/benchmarks.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rows of the throughput table, the groups of them that --only accepts, and the systems that run each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

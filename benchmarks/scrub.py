@@ -7,8 +7,6 @@ reports a running scrub throughout. The cost is the median over the rounds.
 Use an idle machine. The exit code is 1 if a cost exceeds the goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

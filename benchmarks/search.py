@@ -11,8 +11,6 @@ Use an idle machine. The exit code is 1 if a query costs more than twice as much
 first, if KNN takes more than twice NumPy's time or exceeds its cache, or if a search causes an election.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

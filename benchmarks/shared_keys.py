@@ -5,8 +5,6 @@ nodes' CPU time for one request. The builds take turns on clusters that stay up,
 of the rounds.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import selectors

@@ -5,8 +5,6 @@ half as fast. Each round runs both twins on a new cluster of three nodes. The cl
 leaves out the cluster's start.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

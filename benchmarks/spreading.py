@@ -11,8 +11,6 @@ With --before, the exit code is 1 if many spread clients cost the busiest node o
 leader, or if few clients at the leader cost the nodes over 1.05 of that build's. Use an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import itertools

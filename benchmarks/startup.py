@@ -1,7 +1,5 @@
 """Startup time with an empty data directory and with a million keys, and the time of `import comity`."""
 
-from __future__ import annotations
-
 import socket
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """The systems under comparison. Each one starts real processes, runs workloads and cleans up."""
 
-from __future__ import annotations
-
 import abc
 import importlib.metadata
 import itertools

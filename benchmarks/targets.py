@@ -1,7 +1,5 @@
 """The performance targets, and their evaluation against benchmark results."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

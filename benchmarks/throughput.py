@@ -1,7 +1,5 @@
 """Throughput and latency. Systems alternate over several rounds, so that noise affects them equally."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

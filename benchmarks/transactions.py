@@ -5,8 +5,6 @@ on a majority of three nodes in comity, and on one server per side in PostgreSQL
 written in C.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

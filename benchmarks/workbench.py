@@ -5,8 +5,6 @@ pipe, validated, routed and written to another pipe, and counts once. The nodes 
 workbench is the bottleneck.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 receives.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The workloads of servers that speak the Redis protocol, and the data that each one needs beforehand."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ A record is one string, so an update replaces the whole record. Every system rec
 operations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

@@ -7,8 +7,6 @@ The file has one line per keyspace, then one per key with its value and expiry t
 while clients keep writing, so the copy is not a snapshot: pause the writers if keys must be consistent.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

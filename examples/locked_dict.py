@@ -3,8 +3,6 @@
 Run: python examples/locked_dict.py
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import threading

@@ -4,8 +4,6 @@ Starts its own server in a temporary directory (Debian: apt-get install postgres
 Run: python examples/postgres_isolation.py
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import pwd

@@ -3,8 +3,6 @@
 Starts its own redis-server (Debian: apt-get install redis-server). Run: python examples/redis_register.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -9,8 +9,6 @@ Each page of changes is committed in one transaction with its cursor. You can th
 any time: after a restart, it applies every change exactly once. Only strings and JSON have a `value`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from contextlib import closing

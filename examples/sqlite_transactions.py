@@ -3,8 +3,6 @@
 Run: python examples/sqlite_transactions.py
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """Shared test configuration: a deterministic Hypothesis profile, test tiers, and `--rewrite`."""
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

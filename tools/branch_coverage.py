@@ -6,8 +6,6 @@ Each seed is checked as in `comity simulate`. The exit status is 1 if a seed fai
 less than `GOAL` of the request path's branches ran.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -6,8 +6,6 @@ beside arq, and runs `use_dependencies.py`. In each one, outside the checkout, `
 and `count_across_failover.py` runs against them. Each also runs the examples of the building blocks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@
 argument is the Redis port of node 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import socket

@@ -3,8 +3,6 @@
 Run it from the repository's root after adding or rewording errors: python -m tools.error_texts
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -6,8 +6,6 @@ If the given packages have a cycle, prints one and exits with 1. Modules in a cy
 and changed together.
 """
 
-from __future__ import annotations
-
 import sys
 from graphlib import CycleError, TopologicalSorter
 

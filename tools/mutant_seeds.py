@@ -10,8 +10,6 @@ A run of all mutants is recorded for the evidence page, and resumes if it is int
 recorded as a later one. Neither is recorded while the source has changes that are not committed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

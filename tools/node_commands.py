@@ -6,8 +6,6 @@ Clients see the order of the table in COMMAND and HELP, so entries keep their pl
 ones come last, though before HELP.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Records the commit and processor of a published result, and finds the results that are out of date."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -6,8 +6,6 @@ Then raise the floor for the next one.
 Nothing is pushed or uploaded. If a step fails, the edited files are restored.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run each Python block of Markdown pages in a namespace of its own: python tools/run_examples.py PAGE..."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -3,8 +3,6 @@
 `check_install.py` runs this in a new environment that has all extras. The only argument is a free base port.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import pkgutil

@@ -18,8 +18,6 @@ Each figure is the median of the rounds. Columns:
 Use an idle machine. The benchmark fails if a job is not run, or a result or a page is wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -3,8 +3,6 @@
 As a program, it waits for the worker that its argument names, and then sends jobs and checks each result.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

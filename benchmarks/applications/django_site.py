@@ -4,8 +4,6 @@ A request counts itself in its session, and shows four cached fragments. A visit
 first creates the session, and asks for a new page, whose fragments are then stored.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

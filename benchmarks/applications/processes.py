@@ -1,7 +1,5 @@
 """Starts an application's workers and clients on a server, and measures its rounds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

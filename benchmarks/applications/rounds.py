@@ -1,7 +1,5 @@
 """The main loop of a Python client: reads numbers of operations, and prints a line when each is done."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -17,8 +17,6 @@ Use an idle machine: other load makes batches smaller and fsyncs slower.
 The exit code is 1 if comity gave an error or a wrong reply, or if a row is 15 % slower than before.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

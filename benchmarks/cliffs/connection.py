@@ -1,7 +1,5 @@
 """A minimal client of the Redis protocol, which takes little CPU time from the servers under test."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import ssl

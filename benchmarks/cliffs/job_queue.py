@@ -1,7 +1,5 @@
 """A job queue in the manner of BullMQ: three scripts of about eight calls each."""
 
-from __future__ import annotations
-
 from hashlib import sha1
 
 from benchmarks.cliffs.operations import Steps

@@ -1,7 +1,5 @@
 """Runs one row on one server, and measures the server's CPU time."""
 
-from __future__ import annotations
-
 import itertools
 import selectors
 import time

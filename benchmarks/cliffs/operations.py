@@ -1,7 +1,5 @@
 """What the clients do. An operation is a generator that yields pipelines, and receives their replies."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Generator, Sequence

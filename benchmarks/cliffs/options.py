@@ -1,7 +1,5 @@
 """The command-line options that choose the servers and the rows of a benchmark."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Summarizes the rounds as a Markdown table, and compares them with the goals."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import median
 

@@ -1,7 +1,5 @@
 """The rows of the table, with their goals."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

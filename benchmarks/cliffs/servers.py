@@ -1,7 +1,5 @@
 """Starts the servers under test: comity in several configurations, and its peers Kvrocks and Valkey."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

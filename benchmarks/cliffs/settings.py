@@ -1,7 +1,5 @@
 """The conditions under which a workload runs. Each is a context manager that holds for one run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager

@@ -5,8 +5,6 @@ client. The second shows what heavy uses do to a Redis client, and to two client
 The exit code is 0 only if every row is within its limits.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

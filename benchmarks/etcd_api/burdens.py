@@ -1,7 +1,5 @@
 """Heavy uses of etcd's API. Each checks what it gets, and returns a description of it."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Clients that write and read steadily, each in a process of its own."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The CPU time of a call in all server processes, for comity and for etcd in turns."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """How long other clients wait during heavy uses of etcd's API, and how much memory these take."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Three nodes with a front beside each."""
 
-from __future__ import annotations
-
 import sys
 
 from benchmarks.systems import Comity

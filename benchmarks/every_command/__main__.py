@@ -10,8 +10,6 @@ A row whose commands the peer lacks is measured on comity alone, and is not judg
 Use an idle machine. The exit code is 1 if a row costs more than 50 times as much as on its peer.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

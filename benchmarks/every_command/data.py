@@ -1,7 +1,5 @@
 """The keys that the rows work on, and the arguments of their commands."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Sends a row's commands to a node and to its peer, and reads their CPU clocks."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ in braces. Commands that are joined by `;` undo each other, or belong together. 
 replace members come last, because the earlier ones look for those members.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

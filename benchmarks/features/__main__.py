@@ -5,8 +5,6 @@ comity has one node, and Valkey an fsync for every write. The limits of search a
 goals; the others catch a regression. The exit code is 1 while a row is over its limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Messages and large values, by the CPU time of a node and of Valkey."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial

@@ -1,7 +1,5 @@
 """The Python clients, replicated objects and the simulator, by the CPU time of the calling process."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """How long a released lock stays free, and what a lock costs without contention."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

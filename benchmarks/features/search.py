@@ -1,7 +1,5 @@
 """Ranking beside SQLite's FTS5, and indexing and grouping beside the last release."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

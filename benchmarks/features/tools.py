@@ -1,7 +1,5 @@
 """The command line: how quickly it starts, and its bulk transfers."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -5,8 +5,6 @@ code is 0 only if every stage finishes, no process exceeds its memory, the resta
 time, and outside the restart no client gets an error or waits over a second, and no election happens.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

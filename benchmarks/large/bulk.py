@@ -1,7 +1,5 @@
 """The client that loads, deletes, expires and compares many keys."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The steady reader and writer. They have their own process, so the other work cannot delay their clocks."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import threading

@@ -1,7 +1,5 @@
 """The result of a stage, and the goals that it must meet."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from benchmarks.large.clients import Experience

@@ -1,7 +1,5 @@
 """The stages of the large run, on real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -14,8 +14,6 @@ Times are CPU times, summed over all processes. The systems take turns, in a dif
 each figure is the median. Use an idle machine. The exit code is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """The CPU time per key of the steps that move a whole data set, for the tool and one node together."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

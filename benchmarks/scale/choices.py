@@ -1,7 +1,5 @@
 """What a user's choices gain or cost. One cluster has a keyspace for each, so all use the same processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal, NamedTuple

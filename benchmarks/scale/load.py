@@ -1,7 +1,5 @@
 """What the experiments share: their interface, and clients that repeat a pipeline."""
 
-from __future__ import annotations
-
 import random
 import selectors
 import time

@@ -1,7 +1,5 @@
 """The cost of an operation on more nodes, and on more shards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """A server under pressure: short TTLs, many channels, a slow disk, a greedy client, and overload."""
 
-from __future__ import annotations
-
 import random
 import select
 import tempfile

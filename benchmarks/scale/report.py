@@ -1,7 +1,5 @@
 """Summarizes the rounds of an experiment, and compares them with the goals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from statistics import median
 

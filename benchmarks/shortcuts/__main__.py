@@ -5,8 +5,6 @@ the share of CPU time that the shortcut saves: in all nodes together, and in the
 machine. The README in this folder has the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """Turns one shortcut off inside a node's process. The product itself has no such switches."""
 
-from __future__ import annotations
-
 from pkgutil import resolve_name
 from typing import Any
 

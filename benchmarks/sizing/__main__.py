@@ -3,8 +3,6 @@
 The results are saved after each step. The exit code is 1 if a step fails or a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

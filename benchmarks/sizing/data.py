@@ -1,7 +1,5 @@
 """The data set of the sizing benchmark. A value is derived from its key, so checking needs no copy of it."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

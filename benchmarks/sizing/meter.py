@@ -1,7 +1,5 @@
 """Measures the CPU time, memory and disk that the processes of one step use."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Takes each node and the backup away under light load, and fails if one then copies all data."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """The results of the sizing benchmark, its goals, and its Markdown tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise

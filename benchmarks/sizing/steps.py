@@ -1,7 +1,5 @@
 """The steps of the sizing benchmark, on real processes."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -15,8 +15,6 @@ if a node exceeds its budget, or if ten times the size costs more than 15 times 
 hold the node for over 250 ms are listed at the end.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The rows for a node with 256 shards: every route of the admin port, and the commands that describe them."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from dataclasses import dataclass

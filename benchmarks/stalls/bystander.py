@@ -1,7 +1,5 @@
 """The client that only reads a key of its own. It has its own process, so the load cannot delay its clock."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable

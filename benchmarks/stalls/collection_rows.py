@@ -1,7 +1,5 @@
 """The rows for hashes, sets, lists, sorted sets, geospatial indexes and streams."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from benchmarks.cliffs.connection import Command, flat

@@ -1,7 +1,5 @@
 """The rows for many keys: listings, transactions, pipelines, scripts and functions."""
 
-from __future__ import annotations
-
 from benchmarks.cliffs.connection import Command, flat
 from benchmarks.cliffs.servers import Server
 from benchmarks.stalls.collection_rows import ARGUMENTS, members

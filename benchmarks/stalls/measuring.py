@@ -1,7 +1,5 @@
 """Measures one row: the bystander's wait, the node's CPU time and memory, and elections."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from math import nan

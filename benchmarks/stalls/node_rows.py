@@ -1,7 +1,5 @@
 """The rows for commands that a node answers itself, with many clients, subscriptions and users."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Judges the results against the goals, and prints them."""
 
-from __future__ import annotations
-
 from benchmarks.stalls.measuring import Result
 from benchmarks.stalls.rows import Row
 

@@ -1,7 +1,5 @@
 """What the table is made of: data sets, and rows of commands that run on them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

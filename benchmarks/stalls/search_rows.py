@@ -1,7 +1,5 @@
 """The rows for searches, aggregations and indexing."""
 
-from __future__ import annotations
-
 import random
 import string
 

@@ -1,7 +1,5 @@
 """The rows for strings, bitmaps, HyperLogLogs, Bloom filters, JSON documents and revisioned maps."""
 
-from __future__ import annotations
-
 import json
 import random
 

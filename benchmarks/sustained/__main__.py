@@ -4,8 +4,6 @@ at twice that. Meanwhile a follower is replaced and a backup runs. Needs Linux a
 Exits with 1 after an election, a client error, a backup without a recovery point, or too much memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -10,8 +10,6 @@ the run exceeds that in the middle third by more than 5% of the budget. A run of
 last goal, because the caches are still filling.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import socket

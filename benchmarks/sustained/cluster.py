@@ -1,7 +1,5 @@
 """The cluster under test, and what an operator does to it."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

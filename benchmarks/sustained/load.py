@@ -3,8 +3,6 @@
 Scheduled commands are sent whether or not earlier ones were answered, so latencies include all queueing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

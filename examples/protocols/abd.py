@@ -13,8 +13,6 @@ Limitations: the membership is fixed, a deleted key keeps its tag forever, and a
 receives it only when the key is next used.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -14,8 +14,6 @@ no recovery protocol and no StartViewChange round. Limitations: the membership i
 snapshots. The log is retained while a replica is down, and requests are rejected at `max_log_bytes`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

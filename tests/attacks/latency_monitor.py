@@ -1,7 +1,5 @@
 """Measures whether nodes stay responsive during an attack."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """A node with lost or corrupt files exits with one error line, and following its advice restores service."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """More clients connect than the open file limit allows."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fuzzes every port of a cluster under load with nearly valid input. See `tests.attacks.fuzz`."""
 
-from __future__ import annotations
-
 from itertools import islice
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 One short `SETRANGE` creates a value larger than any frame, so it must be transferred in chunks.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ An overloaded node may reject requests, but must not exceed its memory limit, ex
 writes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A malicious member that has the cluster key and sends messages that no correct node would send."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -4,8 +4,6 @@ Only the node that the client is connected to builds replies, and no faster than
 Replaying the log at startup must not exceed the memory limit either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

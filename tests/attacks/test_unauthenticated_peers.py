@@ -1,7 +1,5 @@
 """Unauthenticated peers that know the cluster name and impersonate its members."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

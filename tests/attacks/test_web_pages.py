@@ -2,8 +2,6 @@
 port.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

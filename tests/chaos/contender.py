@@ -4,8 +4,6 @@ Usage: `python contender.py URL THREADS LEASE_S`. When stdin closes, the program
 each counter and how many attempts had an unknown outcome.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Each injected problem on real nodes fires the matching alert once, and no other. `make soak` runs these."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

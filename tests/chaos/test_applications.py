@@ -3,8 +3,6 @@
 The applications are in `examples/applications`. Most need libraries that `make soak` installs.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil

@@ -2,8 +2,6 @@
 history.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

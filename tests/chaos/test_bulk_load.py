@@ -1,7 +1,5 @@
 """A bulk load on a CPU-starved machine gets backpressure, not errors, and triggers no election."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Client-side caches keep their consistency guarantees while leaders are killed."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """The leader's disk hangs under load, on real processes with default settings."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import threading

@@ -1,7 +1,5 @@
 """`comity import` copies every data type from a running Redis or from its RDB file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

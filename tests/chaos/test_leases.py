@@ -3,8 +3,6 @@
 A counter protected by the fencing token loses no update. A counter protected only by the lease does.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import signal

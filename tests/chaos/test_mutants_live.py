@@ -3,8 +3,6 @@
 `make soak` runs all but the first.
 """
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

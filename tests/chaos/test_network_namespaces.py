@@ -1,7 +1,5 @@
 """Network namespaces drop packets on a cut link in one direction only, and are removed on close."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

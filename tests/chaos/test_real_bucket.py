@@ -3,8 +3,6 @@
 The server is SeaweedFS: `micromamba create --name s3 --channel conda-forge seaweedfs` provides `weed`.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

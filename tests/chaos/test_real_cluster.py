@@ -1,7 +1,5 @@
 """`comity demo` and short `comity chaos` runs, with real processes and faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

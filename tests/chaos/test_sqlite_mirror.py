@@ -1,7 +1,5 @@
 """`examples/sqlite_mirror.py` keeps its table equal to a keyspace while processes die and shards split."""
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

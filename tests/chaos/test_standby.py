@@ -1,7 +1,5 @@
 """A standby on real processes: the whole primary is killed under cross-shard bank transfers."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

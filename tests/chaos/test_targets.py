@@ -1,7 +1,5 @@
 """Fault injection and `comity chaos --target` against real etcd and PostgreSQL servers."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Under client load, a cluster enables TLS and users, renews its certificates, and disables TLS again."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rolling upgrades between two versions running as real processes, and the upgrade commands."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import zipfile

@@ -7,8 +7,6 @@
 The tests and their output (comity-logs/) stay in the Valkey clone. Each unit gets a new cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

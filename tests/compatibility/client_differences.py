@@ -1,7 +1,5 @@
 """The tests of redis-py and fakeredis that are known to fail, as patterns of their names with the reasons."""
 
-from __future__ import annotations
-
 import re
 
 from tests.compatibility.reasons import reason_of

@@ -10,8 +10,6 @@ The tests and their results (comity-logs/) stay in the clones. A later run repea
 not passed on comity, unless it has --fresh. `client_differences.py` lists the failures that are expected.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

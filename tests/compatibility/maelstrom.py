@@ -8,8 +8,6 @@ earlier stage of them; here a small edit of a temporary copy takes a demo back t
 than the guide's. Written against commit cb7f072.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

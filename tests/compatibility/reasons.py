@@ -3,8 +3,6 @@
 `make compatibility` accepts any failure that matches a pattern, so a pattern must not match a passing test.
 """
 
-from __future__ import annotations
-
 import re
 
 NAMES = "`OBJECT ENCODING` depends only on the current value, not on its history"

@@ -8,8 +8,6 @@ The tests are redis-py's, and stay where they are. Their fixtures bring a pool o
 `comity.Client` would be `redis.Redis`. So this file is also a plugin of pytest that gives them comity's pool.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ It selects tests, records each outcome at once, and keeps the tests on the serve
 they flush and reconfigure whatever they connect to, and many name a default address in their source.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Write the results of Valkey's tests as a Markdown page, and store them for partial reruns."""
 
-from __future__ import annotations
-
 import json
 
 from tests.compatibility.client_differences import DIFFERENCES

@@ -1,7 +1,5 @@
 """Run one file of Valkey's tests, a unit, against a server, and parse the results."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

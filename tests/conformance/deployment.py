@@ -1,7 +1,5 @@
 """An in-memory cluster with one keyspace under test, and a client that uses it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -5,8 +5,6 @@ state, and the code after it checks the feature in the new state. A probe ends n
 It raises `UnsupportedError` or `IneffectiveError` if the server reports that it does not. All else fails.
 """
 
-from __future__ import annotations
-
 from tests.conformance.deployment import NAME, Client
 from tests.support.backup_cluster import BackupHarness
 from tests.support.live_restore import restore_as

@@ -1,7 +1,5 @@
 """Crosses the tables into scenarios, and runs features in one scenario."""
 
-from __future__ import annotations
-
 import traceback
 from itertools import product
 from typing import NamedTuple

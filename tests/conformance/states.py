@@ -4,8 +4,6 @@ A state is a generator. It yields once, when features should write their data, a
 into the state. It leaves `deployment.node` at the node through which the features are checked.
 """
 
-from __future__ import annotations
-
 from tests.conformance.deployment import definition
 
 

@@ -1,7 +1,5 @@
 """The tables from which the conformance tests and `docs/reference/features.md` are generated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

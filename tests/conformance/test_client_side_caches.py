@@ -4,8 +4,6 @@ Every cell (options, protocol and redirect) meets a write in every deployment. T
 one without, also meet every other kind of change. The cells differ only in how an invalidation is delivered.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import contextmanager
 from functools import partial

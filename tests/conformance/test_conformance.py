@@ -1,7 +1,5 @@
 """Every feature either works in a scenario, or the server reports that it does not."""
 
-from __future__ import annotations
-
 import pytest
 from tests.conformance.scenarios import Scenario, all_scenarios, database_scenarios, pairs, pairwise, run
 from tests.conformance.tables import FEATURES

@@ -1,7 +1,5 @@
 """The feature table of the docs is generated from the conformance tables; `pytest --rewrite` updates it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.conformance.tables import FEATURES, MODES, REJECTED, REPORTED, WORKS

@@ -1,7 +1,5 @@
 """The key browser's queries work in every replication mode, for each data type that the mode supports."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An operator who runs random tasks of `comity deploy`, and checks the deployment after each."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -3,8 +3,6 @@
 The programs that are written in Python run for real, with their paths moved into that folder.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Real nodes and backups in one thread and in virtual time. Only their sockets are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

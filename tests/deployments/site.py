@@ -1,7 +1,5 @@
 """Leads everything that `comity deploy` asks of a host to a `Machine`, and injects failures there."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The description through a deployment's life, on fake hosts."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

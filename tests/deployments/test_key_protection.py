@@ -1,7 +1,5 @@
 """`comity deploy` says what protects the data, and asks before it settles for less."""
 
-from __future__ import annotations
-
 import pytest
 from tests.deployments.life import ADDRESSES, Life
 from tests.deployments.machines import comity

@@ -1,7 +1,5 @@
 """Restores and restarts beside gateways, and what a task finds out before it stops anything."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Restores after every host is lost, with the first copy of the secrets."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """What a deployment should be, kept apart from the product, and the comparison of the two."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass, field

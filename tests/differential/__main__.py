@@ -7,8 +7,6 @@ The servers start on free loopback ports. The exit code is 0 if all replies agre
 valkey-server is missing or a server stops answering.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -4,8 +4,6 @@ A container has the image's files as its read-only root, its own process IDs wit
 no capabilities. Memory limits, the seccomp profile and Compose's `init` are not applied.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

@@ -4,8 +4,6 @@ Packages come from this machine's Debian mirror and pip index, and Python from c
 the cache directory.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -4,8 +4,6 @@ The defaults are those of Kubernetes: a probe every 10 s, which counts after thr
 30 s for a pod to stop.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -3,8 +3,6 @@
 The commands come from the command table and the routes from the port's own, so new ones are covered.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import random

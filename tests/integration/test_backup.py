@@ -1,7 +1,5 @@
 """The backup, restore and recover commands on real nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

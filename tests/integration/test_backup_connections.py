@@ -1,7 +1,5 @@
 """The backup's pipelined connections, against servers that answer late, with errors, or not at all."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Iterator

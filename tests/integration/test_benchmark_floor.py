@@ -1,7 +1,5 @@
 """The benchmark's floor does the work that it claims, and YCSB's generator notices wrong replies."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A Byzantine keyspace on real nodes, used through the client and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

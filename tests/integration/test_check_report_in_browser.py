@@ -1,7 +1,5 @@
 """The report of `comity check --html` in a real browser."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

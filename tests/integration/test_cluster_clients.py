@@ -1,7 +1,5 @@
 """Stock Redis Cluster clients on the cluster ports of real nodes, during slot migrations."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

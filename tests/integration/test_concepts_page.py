@@ -1,7 +1,5 @@
 """Runs the commands of docs/learning/distributed-systems-concepts.md, changing only the ports."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

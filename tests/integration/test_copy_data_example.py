@@ -1,7 +1,5 @@
 """`examples/copy_data.py`, which `docs/reference/import.md` recommends for copying a cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

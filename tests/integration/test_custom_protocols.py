@@ -1,7 +1,5 @@
 """Protocols loaded from user files, on real nodes. A node that lacks the files loses no data."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The dashboard in a real browser, against real nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A failover stays on the dashboard's charts. `DASHBOARD_RELOAD_AFTER_S` sets the wait before the reload."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

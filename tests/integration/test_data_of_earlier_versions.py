@@ -1,7 +1,5 @@
 """The current version opens data directories written by earlier versions."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

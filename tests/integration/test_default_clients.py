@@ -3,8 +3,6 @@
 By default it sends a command again after 5 s without a reply, so the node has to answer earlier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ The first test runs the commands of the operator's pages as they are printed. Th
 and print its longest pause of writes.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """`comity deploy` of the last release operates a host that runs this one, and the reverse."""
 
-from __future__ import annotations
-
 import pytest
 from tests.releases.old_sources import LAST
 from tests.support.hosts import Hosts, can_run, wait_for_the_backup

@@ -1,7 +1,5 @@
 """The etcd fronts under real systemd, turned on for an existing cluster."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

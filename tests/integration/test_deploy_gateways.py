@@ -1,7 +1,5 @@
 """Gateways under real systemd, from the last release through an upgrade, a renewal and a restore."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

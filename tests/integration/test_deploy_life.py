@@ -1,7 +1,5 @@
 """One cluster's whole life under real systemd, from the last release to the loss of every host."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tomllib

@@ -1,7 +1,5 @@
 """`comity deploy upgrade`, `rollback`, `undo` and `restore`, with interruptions, under real systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Settings, restarts and `maxmemory` on one host with real systemd, under the last release and this one."""
 
-from __future__ import annotations
-
 import pytest
 from tests.releases.old_sources import LAST
 from tests.support.hosts import Hosts, can_run

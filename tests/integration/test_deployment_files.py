@@ -1,7 +1,5 @@
 """The commands, variables and probes of deploy/, on real processes in network namespaces."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

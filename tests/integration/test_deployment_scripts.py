@@ -1,7 +1,5 @@
 """The scripts of deploy/: the creation of secrets, and the health check."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

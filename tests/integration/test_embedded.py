@@ -1,7 +1,5 @@
 """`comity.open`: an in-process node that uses the same data directory format as a server."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

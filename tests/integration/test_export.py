@@ -1,7 +1,5 @@
 """Exports from a real node, through the command line and through the node's own process."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import socket

@@ -1,7 +1,5 @@
 """A change feed on a real node, across a split and a restore from a backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A node reports an expected etcd front that is absent or unhealthy."""
 
-from __future__ import annotations
-
 import asyncio
 
 from comity.chaos.ports import free_ports

@@ -1,7 +1,5 @@
 """A gateway proxies commands, so a stock client that knows only its address survives leader failures."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -5,8 +5,6 @@ text. A `python` block runs as a program, and `print(...)  # text` must print th
 are redirected to servers that the test starts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The manual's recipe for Valkey GLIDE, on real nodes. The test installs the client from PyPI."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

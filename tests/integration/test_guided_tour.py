@@ -1,7 +1,5 @@
 """`comity tour`: its documented replies, its interactive commands and its cleanup."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The installers of `comity init`, on hosts with real systemd."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

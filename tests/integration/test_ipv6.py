@@ -1,7 +1,5 @@
 """Real nodes on IPv6 addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

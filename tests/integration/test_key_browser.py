@@ -1,7 +1,5 @@
 """The key browser's routes on real nodes."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

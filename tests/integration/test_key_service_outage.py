@@ -1,7 +1,5 @@
 """A node whose key service is down at boot exits with a code that systemd retries, and then starts."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A keyspace of every protocol on three real nodes, through stock redis-py and the command line."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A client may send a whole pipeline before it reads any reply."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`make up` leaves no process running, however it is stopped."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

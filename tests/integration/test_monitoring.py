@@ -1,7 +1,5 @@
 """The monitoring commands (top, logs, alerts, debug bundle, probe) and tracing, against real nodes."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import json

@@ -4,8 +4,6 @@ Each template is compared with Valkey. The commands that only Redis 8 has are co
 variable REDIS_8_SERVER names its program; tests/unit/store/test_newer_commands.py pins replies of Redis 8.8.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Real nodes that start on old copies of their data directories."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

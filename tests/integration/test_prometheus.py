@@ -4,8 +4,6 @@
 every duration in the rules and queries, by the same factor.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

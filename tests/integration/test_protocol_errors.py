@@ -1,7 +1,5 @@
 """The expected errors for malformed requests match those of Redis 7. Other versions word some differently."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

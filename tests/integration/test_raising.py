@@ -1,7 +1,5 @@
 """Embedded peers and a server on old data: nothing changes until all members run this version."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack, closing
 from pathlib import Path

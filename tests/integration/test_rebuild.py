@@ -1,7 +1,5 @@
 """`comity rebuild`, `up --detach`, `down` and `doctor`, on real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

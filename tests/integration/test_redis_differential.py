@@ -4,8 +4,6 @@ Skipped unless redis-server 7 is installed. TTL replies may differ by two second
 compared after sorting.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

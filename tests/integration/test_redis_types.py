@@ -4,8 +4,6 @@ The inline limit is lowered so that a few elements move a value between its smal
 Skipped unless valkey-server 9 is installed: `micromamba create -p ./.programs -c conda-forge valkey-server`.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Nodes find damaged data and repair it from their peers, on real processes under load."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """The runbooks' own commands on real processes, together with the wrong steps that their pages list."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

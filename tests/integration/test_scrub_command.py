@@ -1,7 +1,5 @@
 """`comity scrub` against real nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clients made for Redis log in at a cluster with TLS and users: by password, token and certificate."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

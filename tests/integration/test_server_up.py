@@ -1,7 +1,5 @@
 """`comity up`, and the status, health and metrics of the cluster that it starts."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

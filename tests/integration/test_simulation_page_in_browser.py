@@ -1,7 +1,5 @@
 """The SVG diagram and the interactive HTML page of a simulation, in a real browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 from pathlib import Path

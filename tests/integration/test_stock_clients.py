@@ -1,7 +1,5 @@
 """Stock Redis clients against three real nodes. The leader and a follower must reply alike."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

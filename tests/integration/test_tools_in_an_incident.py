@@ -1,7 +1,5 @@
 """The tools and the admin port of real nodes, without a quorum and with data that they must hide."""
 
-from __future__ import annotations
-
 import base64
 import json
 import tarfile

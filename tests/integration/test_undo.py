@@ -1,7 +1,5 @@
 """`comity restore --before` on real nodes, starting with the commands of its runbook."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`comity restore --before` after and during other changes, on an in-memory node behind a socket."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import chain, repeat
 from unittest.mock import DEFAULT, patch

@@ -1,7 +1,5 @@
 """`comity up --etcd` with the etcdctl command that it prints, and the rights of a deployed front."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

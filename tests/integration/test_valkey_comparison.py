@@ -1,7 +1,5 @@
 """A sample of `python -m tests.differential`: three nodes answer generated commands as Valkey 9 does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Vector searches on the read threads of a real node."""
 
-from __future__ import annotations
-
 import re
 import struct
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An import from a real cluster that is encrypted, has a password and keeps siblings, into a plain one."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.cli_output import run_cli

@@ -1,7 +1,5 @@
 """A node runs in a process from which the calls that macOS lacks were removed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The workbench with real child processes, both correct and misbehaving."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,8 +1,6 @@
 """One test per claim of "In Search of an Understandable Consensus Algorithm (Extended Version)",
 Ongaro and Ousterhout, 2014: figure 2 and sections 5 to 8."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.protocols.cluster import MS
 from tests.support.protocols.raft_cluster import Cluster, members_of, records_of, sent, terms_of, with_logs

@@ -2,8 +2,6 @@
 membership (4), log compaction (5), clients (6), leadership transfer (3.10), pre-vote (9.6), parallel disk
 writes and pipelining (10.2.1)."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.protocols.cluster import MS
 from tests.support.protocols.raft_cluster import Cluster, members_of, sent, with_logs

@@ -1,7 +1,5 @@
 """Gossip and quorum data of release 0.2.0 opens whole, and converges under writes."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """A rolling upgrade from the last release to this version, back, and forward again, under load."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Replicas that the old release and this version have built from the same log compare as equal."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Search indexes of release 0.2.0 open whole, also on a node that has missed writes and an index."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Load balancer behaviour when one node is slow or fails."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

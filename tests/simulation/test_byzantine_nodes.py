@@ -1,7 +1,5 @@
 """Byzantine mode tolerates fewer than a third of its nodes being Byzantine; Raft tolerates none."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.simulator.campaign import Plan

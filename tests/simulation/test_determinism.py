@@ -1,7 +1,5 @@
 """A simulation case runs identically in any process and with any PYTHONHASHSEED."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

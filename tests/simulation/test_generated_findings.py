@@ -1,7 +1,5 @@
 """Small cases in which the generated workload has found faults. The model supplies the right replies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every replication mode keeps its guarantee while nodes withdraw because their disks hang, and return."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

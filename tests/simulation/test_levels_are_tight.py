@@ -4,8 +4,6 @@ For each mode below linearizability, the tests find a history that satisfies the
 a stronger one.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

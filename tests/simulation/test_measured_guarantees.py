@@ -1,7 +1,5 @@
 """The measured behaviour of each replication mode matches its documented guarantees."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import msgspec

@@ -1,7 +1,5 @@
 """Minimal counterexamples: at most three faults and six operations, drawn on one screen."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 import pytest

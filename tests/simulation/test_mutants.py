@@ -1,7 +1,5 @@
 """The simulator catches every mutant, and the same seed causes no violation in unmodified code."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest

@@ -1,7 +1,5 @@
 """The full Raft workload in database 1, which the clients create while faults are injected."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Protocol plugins: loading them, simulating them, and reporting their errors by line number."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Raft keyspaces migrate between nodes repeatedly while faults are injected."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.migration_cases import case_with_migrations
 

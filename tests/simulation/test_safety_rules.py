@@ -4,8 +4,6 @@ With the fast path on, the bug is active only within its steps. A step that used
 therefore let the mutant survive.
 """
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from typing import Any

@@ -1,7 +1,5 @@
 """A sample of the randomized simulation campaign: all fault kinds, no violation, full recovery."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.simulator.campaign import Plan, Summary, run_seed

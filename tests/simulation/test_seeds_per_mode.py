@@ -1,7 +1,5 @@
 """A few seeds for every replication mode, plus regression seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.simulator.generate import case_of, run_case

@@ -1,7 +1,5 @@
 """A failing seed shrinks to a small case file that reproduces the failure in any process."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Blocked clients and subscribers of notifications are told of every interruption, under faults."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.support.found_cases import without_server_switches

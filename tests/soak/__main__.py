@@ -4,8 +4,6 @@ The exit code is 0 if the run passed, 1 if a check failed, 2 if it could not sta
 but the run was too short to test everything.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -5,8 +5,6 @@ memory leak. Node 2 keeps its data directory, so that a leak of disk space shows
 again and again.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 import shutil

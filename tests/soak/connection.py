@@ -3,8 +3,6 @@
 redis-py removes the code from some errors, and does not say whether a failed request was sent.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from typing import Any

@@ -6,8 +6,6 @@ indeterminate write takes effect whole and at most once, at any later time or ne
 the socket of a frozen node for longer than its client does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The kinds of record that the soak test writes, one for each feature, and the setup that they need."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Samples memory and disk use during the soak test, and decides whether they stay flat."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import defaultdict

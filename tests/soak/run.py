@@ -1,7 +1,5 @@
 """One run of the soak test: the workload under faults, the final check, and the restore."""
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

@@ -1,7 +1,5 @@
 """The soak test's oracle accepts exactly the possible outcomes, and its resource check finds a leak."""
 
-from __future__ import annotations
-
 import pytest
 from tests.soak.oracle import Expiring, Key, Oracle, Violation, Write
 from tests.soak.resources import trend

@@ -1,7 +1,5 @@
 """The soak test at its default length, and short runs with a planted defect, which it must find."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

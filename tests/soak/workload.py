@@ -1,7 +1,5 @@
 """The soak test's clients. Each replaces its records as they fill up, so the data size stays constant."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

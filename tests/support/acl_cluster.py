@@ -1,7 +1,5 @@
 """Three nodes with users, in virtual time."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 

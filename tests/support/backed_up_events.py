@@ -1,7 +1,5 @@
 """An in-memory cluster with a backup, which is replayed to just before a destructive command."""
 
-from __future__ import annotations
-
 from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster

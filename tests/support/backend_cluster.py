@@ -1,7 +1,5 @@
 """An in-memory cluster whose calls to the simulated external backend a test can delay."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the backup commands of the CLI."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Values of every type, in a keyspace of every mode, for the tests of restores."""
 
-from __future__ import annotations
-
 from typing import Any
 
 VALUES = {

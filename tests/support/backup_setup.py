@@ -1,7 +1,5 @@
 """Starts an in-memory cluster with a running backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

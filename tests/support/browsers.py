@@ -1,7 +1,5 @@
 """A headless Chromium for tests, and marks that skip them if chromium or chromedriver is missing."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """An in-memory cluster with a Byzantine keyspace `vault` and real signatures."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

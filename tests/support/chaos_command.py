@@ -1,7 +1,5 @@
 """Runs a chaos command of the CLI as a child process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Runs the CLI in this process and captures its output."""
 
-from __future__ import annotations
-
 import gc
 import io
 import os

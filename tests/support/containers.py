@@ -6,8 +6,6 @@ takes the place of the installed package, and a shared hosts file takes the plac
 connected to a bridge in a further namespace, so nothing reaches the machine's own network.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

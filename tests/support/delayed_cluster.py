@@ -1,7 +1,5 @@
 """An in-memory cluster in which some nodes are far away."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The saved minimal reproducers for the planted bugs in examples/protocols."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

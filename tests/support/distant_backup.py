@@ -1,7 +1,5 @@
 """An in-memory cluster and a backup whose links have a delay, and the backup's also a bandwidth."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable

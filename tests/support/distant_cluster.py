@@ -1,7 +1,5 @@
 """An in-memory cluster whose links have a delay."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """An S3 endpoint on loopback that injects faults, in front of objects in memory or of a real server."""
 
-from __future__ import annotations
-
 import re
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Injects faulty code into real node processes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A consumer of a change feed in the in-memory cluster."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import OK, Client, started
 
 from comity.formats.resp import as_mapping

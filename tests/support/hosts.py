@@ -21,8 +21,6 @@ Everything runs in private network, mount and PID namespaces, which end when the
 SIGKILL. No mount is visible outside them, so it is safe to delete the directory at any time.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """An in-memory cluster with one leaderless keyspace."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 from tests.support.waiting import run_until

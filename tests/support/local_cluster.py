@@ -1,7 +1,5 @@
 """The command line and free ports for `comity up`."""
 
-from __future__ import annotations
-
 import sys
 
 from comity.chaos.ports import reserve_block

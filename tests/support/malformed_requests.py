@@ -1,7 +1,5 @@
 """Malformed RESP requests and the errors that they cause."""
 
-from __future__ import annotations
-
 
 def array(*arguments: bytes) -> bytes:
     """Encode a request as a RESP array of bulk strings."""

@@ -1,7 +1,5 @@
 """Starts an in-memory cluster, and gives it clients that keep their connections."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import ReplyParser, parse_replies
 

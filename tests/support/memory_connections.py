@@ -1,7 +1,5 @@
 """Leads the connections of the bulk writer to an in-memory cluster, whose node N has the port N."""
 
-from __future__ import annotations
-
 import redis
 from tests.support.memory_client import Client
 

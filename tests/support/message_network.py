@@ -1,7 +1,5 @@
 """An in-memory cluster with freezes and stalls, and its Pub/Sub clients."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import TextClient
 from tests.support.memory_cluster import Cluster
 

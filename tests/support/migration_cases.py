@@ -1,7 +1,5 @@
 """Simulator cases in which a Raft keyspace migrates repeatedly."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """The Prometheus rules and the Grafana dashboard that comity ships."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

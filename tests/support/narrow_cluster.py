@@ -1,7 +1,5 @@
 """An in-memory cluster whose links have a bandwidth, a delay and an unlimited buffer."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 
 from tests.support.memory_cluster import Cluster

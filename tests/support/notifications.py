@@ -1,7 +1,5 @@
 """A local server that receives alert notifications."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socketserver

@@ -1,7 +1,5 @@
 """Write-ahead logs as old releases left them, and an in-memory cluster that starts on such logs."""
 
-from __future__ import annotations
-
 import msgspec
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """An in-memory node with a backup behind a socket, for the commands that restore into a running cluster."""
 
-from __future__ import annotations
-
 import socketserver
 import threading
 from contextlib import contextmanager, nullcontext, suppress

@@ -1,7 +1,5 @@
 """The parts of Kubernetes and Docker Compose that deploy/ relies on, driven by the files themselves."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

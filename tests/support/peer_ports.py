@@ -1,7 +1,5 @@
 """Real peer ports on fake nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 It has no pages and no sweeping. A span is (name, end) as in etcd, and a row is a list as in replies.
 """
 
-from __future__ import annotations
-
 import operator
 
 FIELDS = ["NAME", "VALUE", "CREATE", "MOD", "VERSION", "LEASE"]

@@ -1,7 +1,5 @@
 """An in-memory cluster with job queues, in which messages can be kept back."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import msgspec

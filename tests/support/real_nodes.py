@@ -1,7 +1,5 @@
 """Nodes of `comity.chaos.cluster` whose flags a test can change, and a minimal RESP client for them."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

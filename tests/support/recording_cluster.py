@@ -1,7 +1,5 @@
 """An in-memory cluster that shows the destructive commands that it has recorded."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import DestructiveEvent

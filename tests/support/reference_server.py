@@ -1,7 +1,5 @@
 """A real Redis or Valkey server and a comity node, for comparing their replies."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

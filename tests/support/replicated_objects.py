@@ -4,8 +4,6 @@ As a program, this is one process of a cluster of embedded nodes. It makes calls
 appends their events to a file: python -m tests.support.replicated_objects DIRECTORY NODE PEER...
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

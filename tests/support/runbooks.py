@@ -4,8 +4,6 @@ A machine is a directory, which stands for its root and its working directory, a
 paths, addresses and the placeholders in capitals are rewritten. An installer becomes a copy of its folder.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

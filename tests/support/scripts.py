@@ -1,7 +1,5 @@
 """Helpers for tests of scripts in the in-memory cluster."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import Client
 from tests.support.memory_cluster import encode
 

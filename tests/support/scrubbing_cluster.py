@@ -1,7 +1,5 @@
 """An in-memory cluster whose nodes scrub, and a way to change a value behind a replica's back."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 from tests.support.waiting import run_until
 

@@ -1,7 +1,5 @@
 """An in-memory cluster with a search index."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import OK, Client, started
 from tests.support.recording_cluster import RecordingCluster
 

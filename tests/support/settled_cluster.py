@@ -1,7 +1,5 @@
 """An in-memory cluster that has elected a leader and chosen its format."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED

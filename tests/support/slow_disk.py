@@ -1,7 +1,5 @@
 """An in-memory cluster whose engines take 1 ms for each read, and whose reader threads a test can stop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster

@@ -1,7 +1,5 @@
 """An in-memory log, and replicas that apply it, for tests of the state machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.formats.versions import SUPPORTED

@@ -1,7 +1,5 @@
 """The cluster of deploy/kubernetes, and the steps that the manual takes on it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Client-side caches with each option of CLIENT TRACKING, and the servers on which they are tried."""
 
-from __future__ import annotations
-
 import itertools
 import select
 import socket

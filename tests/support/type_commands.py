@@ -1,7 +1,5 @@
 """Templates for random, mostly valid commands on each data type, and the values of their placeholders."""
 
-from __future__ import annotations
-
 import random
 
 from comity.store.command_table import TABLE

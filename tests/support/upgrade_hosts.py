@@ -1,7 +1,5 @@
 """Fake hosts for the tasks of `comity deploy` that restart nodes. They may fail before any change."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Clients of the in-memory cluster that send large requests as a socket would."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import Client
 from tests.support.memory_cluster import encode
 

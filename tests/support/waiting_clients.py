@@ -1,7 +1,5 @@
 """A cluster in memory with the keyspace `fast`, and clients that wait for its replicas."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 

@@ -1,7 +1,5 @@
 """A local HTTP server that accepts JSON, standing in for a webhook or a trace collector."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ with Load(hosts, password, ca) as load:
     assert pause.longest_s < 10 and not load.lost()
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import threading

@@ -1,7 +1,5 @@
 """The SVG images in the docs are legible in light and dark themes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from xml.etree import ElementTree

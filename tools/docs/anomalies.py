@@ -7,8 +7,6 @@ Only the text between markers is generated. Each picture takes the title of the 
 marker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

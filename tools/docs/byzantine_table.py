@@ -1,7 +1,5 @@
 """Generate the table of Byzantine faults against each replication mode, from simulations."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@
 Only the text below the marker is generated.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

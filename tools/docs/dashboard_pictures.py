@@ -3,8 +3,6 @@
 `--review DIRECTORY` also saves every view at full length: in light, in dark and on a narrow screen.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

@@ -9,8 +9,6 @@ Those on reach are in reach.json, which `make reach` writes.
 The page is left as it is from `FIRST_KEPT_HEADING` on.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

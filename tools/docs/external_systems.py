@@ -6,8 +6,6 @@
 Exits with 1 if a run contradicts the text of the page.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

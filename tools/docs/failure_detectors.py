@@ -6,8 +6,6 @@
 Only the table between the markers is generated.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

@@ -1,7 +1,5 @@
 """The benchmark behind each table of the manual, and the figures that the table takes from its output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from statistics import median
 from typing import Any, NamedTuple

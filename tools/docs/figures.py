@@ -6,8 +6,6 @@ Without a name, every stale table is measured. The results are kept in figures.j
 output in results/. A figure is published even if it misses its goal.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

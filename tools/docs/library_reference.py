@@ -4,8 +4,6 @@ python -m tools.docs.library_reference            # write the page
 python -m tools.docs.library_reference --check    # exit with 1 if it is out of date
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 import functools

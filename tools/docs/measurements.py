@@ -3,8 +3,6 @@
 python tools/docs/measurements.py
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from comity.measure.balancers import compare_balancers

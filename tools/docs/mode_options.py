@@ -4,8 +4,6 @@ python tools/docs/mode_options.py            # write the page
 python tools/docs/mode_options.py --check    # exit with 1 if it is out of date
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

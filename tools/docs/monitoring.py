@@ -4,8 +4,6 @@ python tools/docs/monitoring.py            # write the files
 python tools/docs/monitoring.py --check    # exit with 1 if a file is out of date
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -3,8 +3,6 @@
 Each such link is replaced by its text. A link to a missing file is a warning, which fails a strict build.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from pathlib import Path

@@ -6,8 +6,6 @@ A restart of a node or of the backup can leave a gap in a log. That group starts
 instead, if this precedes the event.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from itertools import pairwise, takewhile

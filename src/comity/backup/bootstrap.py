@@ -8,8 +8,6 @@ The stored records of Raft keyspaces are adopted (see `NodeTables`) or copied be
 keyspaces, and salvaged data, which is partly in memory, are loaded into the running node as commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -3,8 +3,6 @@
 The nodes check their clocks against each other, and nothing checks that of the backup's machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from statistics import median_low
 

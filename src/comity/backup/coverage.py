@@ -1,7 +1,5 @@
 """What a backup would leave out or expose, and which of that its operator has yet to choose."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 MAX_NAMED_KEYSPACES = 5

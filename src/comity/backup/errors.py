@@ -1,7 +1,5 @@
 """Backup errors, and the time format of their messages."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket

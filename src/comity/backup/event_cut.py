@@ -9,8 +9,6 @@ whatever the leaders' clocks say:
 - No log passes the commit of a transaction until all participants have passed their votes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Detects acknowledged writes that a complete recovery point of a leaderless keyspace may miss."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from comity.backup.format import GroupManifest

@@ -7,8 +7,6 @@ same way, but deleted only by the next pass: a reader may have listed them just 
 Any other bundle stays in place until it expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, groupby, pairwise

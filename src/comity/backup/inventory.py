@@ -1,7 +1,5 @@
 """Finds out which recovery points a target can restore, without the cluster and without a test restore."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

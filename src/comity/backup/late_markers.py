@@ -5,8 +5,6 @@ follow the command's effect. A batch that was routed by the catalogue with the e
 follows every write that was acknowledged before the command.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress

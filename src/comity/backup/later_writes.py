@@ -4,8 +4,6 @@ Neither point is then right for everyone: the complete one is consistent across 
 is newer. `comity restore`, `comity deploy restore` and `comity promote` leave that choice to the operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ A restored cluster backs up to a folder `restored-TIME` in the first target, unl
 points beyond its links has gone on beside its successor: the two are a fork.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ IDs and the new node's data keys are chosen before the replay. The node gets har
 image stays readable and unchanged beside it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

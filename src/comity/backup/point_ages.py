@@ -5,8 +5,6 @@ forward looks like a pause of the backup, so the longest pauses add nothing eith
 the names in the target, and therefore survives a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import heappop, heappush
 

@@ -4,8 +4,6 @@ Within a run, the numbers of the segments decide. Runs are ordered by the log po
 The times of the points only label them, and may go back and forth along this order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import zip_longest
 

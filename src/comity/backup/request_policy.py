@@ -8,8 +8,6 @@ obstore's own retries are off. They cannot report that they wait, cannot be inte
 for a whole request, which is either too long for a stall or too short for a slow link.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Estimates what a restore of the newest recovery point spends on snapshots, and on the log after them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -2,8 +2,6 @@
 ordinary client commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

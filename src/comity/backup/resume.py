@@ -4,8 +4,6 @@ The new process appends to the latest run, so readers see one sequence of segmen
 the target. Whether the cluster's logs continue the stored positions is left to `LogCopy`, for each group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

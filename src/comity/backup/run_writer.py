@@ -1,7 +1,5 @@
 """Adds to each segment what a later process must know in order to continue from it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 The other two ways out of the process are `node_client.Nodes` and `targets.Target`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

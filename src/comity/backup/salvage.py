@@ -4,8 +4,6 @@ advanced replica of each log.
 Entries that the replica did not know to be committed are applied too, since they may have been acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 The copy looks like an installed snapshot: its log starts after it, so later replicas receive a snapshot too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 

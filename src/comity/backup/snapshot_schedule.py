@@ -4,8 +4,6 @@ A snapshot costs a copy of the data for a whole retention period. In return, lat
 before it, and that log can expire.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A snapshot does not record its source, so each `Divergence` costs one new snapsh
 spool directory keeps a restart from repeating or forgetting that. Without it, the snapshot is taken again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The threads on which a task sends several requests to a target at once."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Decides when a running backup makes its next test restore. The schedule survives a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

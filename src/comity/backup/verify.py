@@ -1,7 +1,5 @@
 """Checks that a restored cluster contains the same data as the replayed backup that it was created from."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from itertools import zip_longest

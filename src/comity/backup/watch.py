@@ -4,8 +4,6 @@ A check compares one listing of the target with what this process has stored. It
 object that seems lost, so a change that keeps an object's size is left to the test restore.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Checks of a caller's arguments. A wrong type raises `TypeError`, and a wrong value `ValueError`."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping

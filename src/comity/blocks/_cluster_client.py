@@ -1,7 +1,5 @@
 """The client side of a simulated cluster: connections, and waiting in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

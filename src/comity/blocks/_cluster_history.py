@@ -4,8 +4,6 @@ The checker must see everything that happened to a key. A command that it cannot
 keys that it names, or all keys if it may change others, and no history is returned for a spoiled key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The logs and messages of a simulated cluster as plain values."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The lists and dicts that a CRDT hands out. A change to one is a write of the value that it is part of."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import AbstractContextManager

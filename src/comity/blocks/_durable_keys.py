@@ -3,8 +3,6 @@
 It performs no I/O: the generators yield commands, and are sent the reply or thrown the error.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Generator, Mapping

@@ -3,8 +3,6 @@
 A string is its UTF-8. Any other value is `MARKER`, which no UTF-8 contains, and then its JSON text.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

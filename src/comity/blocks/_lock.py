@@ -1,7 +1,5 @@
 """A lock that does not stop its owner from being copied, pickled or used in a forked child."""
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Tells clocks and CRDTs that they run in a replicated method, where every copy must get the same result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 

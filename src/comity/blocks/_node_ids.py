@@ -1,7 +1,5 @@
 """Node IDs. An ID names the same node as its text, because JSON turns the key 1 into "1"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from uuid import UUID
 

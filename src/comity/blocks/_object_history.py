@@ -1,7 +1,5 @@
 """The history of the calls on one replicated object in a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial

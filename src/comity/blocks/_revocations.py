@@ -1,7 +1,5 @@
 """Where the IDs of revoked tokens are kept until the tokens have expired: in a mapping or in a store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Lets a user's subclass of a released class keep an attribute whose name is now that of a property."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _ADDED_PROPERTIES = ("boundaries", "members", "node", "nodes", "servers")

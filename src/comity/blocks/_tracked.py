@@ -4,8 +4,6 @@ A tracked value is an instance of a subclass of its own class, so `json`, `isins
 Reading it costs nothing extra. Its copies and pickles have the plain class.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import gc

@@ -4,8 +4,6 @@ Their times are plain data, which `json.dumps` takes as it is. The rules are tho
 `comity.clocks`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta

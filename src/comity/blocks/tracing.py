@@ -1,7 +1,5 @@
 """Traces of nested spans, which continue across services through W3C trace context and into a cluster."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import re

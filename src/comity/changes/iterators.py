@@ -1,7 +1,5 @@
 """Runs a `FeedReader` as an iterator over pages, in a thread or in asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """What a consumer of the change feed receives."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.placement.slots import slot_of

@@ -8,8 +8,6 @@ While the listing lasts, a page's cursor is `contents:POSITION:CURSOR`. Position
 work on any node, so a consumer that restarts continues the listing.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -13,8 +13,6 @@ This needs no search and names a lost write in one sentence, so it is reported f
 The final reads happen after all faults are healed.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections import Counter, defaultdict

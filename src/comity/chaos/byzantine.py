@@ -1,7 +1,5 @@
 """A chaos run with a Byzantine keyspace: the last node is malicious, and clients verify every reply."""
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import cache

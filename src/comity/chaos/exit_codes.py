@@ -4,8 +4,6 @@ Only `BROKEN` means that a guarantee was violated. Crashes, usage errors and run
 their own codes, so that a script cannot mistake them for a violation or a success.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ cluster to recover. Choices come from a seeded generator, but a seed does not fi
 which node leads, and later choices can shift with the machine's timing.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

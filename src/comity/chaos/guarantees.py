@@ -5,8 +5,6 @@ models. A session is one connection: after losing it, the client reconnects to a
 as a new process.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -11,8 +11,6 @@ separately, and neither side is notified. Clients connect from the host over the
 partitioned.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

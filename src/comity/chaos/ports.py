@@ -4,8 +4,6 @@ A port that can be bound may still belong to a node that is down or has not star
 locks byte N of a shared, empty file to reserve port N. The kernel releases its locks when it exits.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

@@ -1,7 +1,5 @@
 """The base class of a `comity chaos` run against any system, and its result report."""
 
-from __future__ import annotations
-
 import abc
 from collections import Counter
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ follow a script:
         workload.read_everything()  # record the final value of every key
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

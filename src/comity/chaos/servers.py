@@ -1,7 +1,5 @@
 """The cluster interface that the nemesis uses, for comity and for other systems."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ A relay cannot tell who sends over TLS, so all connections to one port share its
 share that machine's network interface. A connection's bytes stay in order, and none are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """A cross-keyspace transaction workload: bank transfers and list appends through redis-py."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The verdict of a chaos run: linearizability, lost writes, replica equality and unexpected crashes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ unknown outcome, the client continues as a new process on a new connection, beca
 still take effect.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

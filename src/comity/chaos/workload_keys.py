@@ -7,8 +7,6 @@ short.
     ledger:N     written once, and read back at the end
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 import random

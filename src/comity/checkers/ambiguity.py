@@ -1,7 +1,5 @@
 """Checks a file that can be read in two ways in both, so that no verdict rests on a guess."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import itemgetter
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Errors for input that cannot be checked."""
 
-from __future__ import annotations
-
 
 class CheckerError(Exception):
     """Base of every error of this package."""

@@ -4,8 +4,6 @@ The same names are used by `--model`, the JSON output and the docs. The models a
 docs/reference/consistency-models.md, which the tests' brute-force checkers implement literally.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

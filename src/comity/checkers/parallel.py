@@ -1,7 +1,5 @@
 """Checks keys in parallel, which is sound because linearizability is local (Herlihy & Wing 1990)."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

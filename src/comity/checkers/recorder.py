@@ -1,7 +1,5 @@
 """A low-level, thread-safe history recorder."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Hashable
 from typing import Any

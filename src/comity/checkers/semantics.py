@@ -1,7 +1,5 @@
 """Options for the points on which history formats disagree."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

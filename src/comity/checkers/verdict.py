@@ -1,7 +1,5 @@
 """Check results and resource limits."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Callable, Mapping, Sequence

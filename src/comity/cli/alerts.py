@@ -1,7 +1,5 @@
 """`comity alerts`: list active alerts, and silence or unsilence them."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime

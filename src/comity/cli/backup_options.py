@@ -1,7 +1,5 @@
 """Options and helpers shared by `comity backup`, `restore` and `recover`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`comity bench`: measure the throughput and latency of a server."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any
 

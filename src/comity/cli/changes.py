@@ -1,7 +1,5 @@
 """`comity changes`: print a keyspace's change feed as JSON lines."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """`comity chaos`: inject faults into real processes and check the clients' histories."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -1,7 +1,5 @@
 """`comity config`: show, change and roll back the runtime settings of a cluster."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase

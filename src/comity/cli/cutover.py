@@ -1,7 +1,5 @@
 """`comity cutover` and `comity promote`: tell a running `comity import --follow` to finish."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

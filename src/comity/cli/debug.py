@@ -1,7 +1,5 @@
 """`comity debug bundle`: collect diagnostics for a bug report into one archive."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Annotated

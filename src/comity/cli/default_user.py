@@ -1,7 +1,5 @@
 """The part of `comity user add` that closes the anonymous user `default`, or keeps it on request."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`comity demo`: show a failover and verify that no write is lost."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Runs a comity command in the background and waits until it is ready."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping, Sequence

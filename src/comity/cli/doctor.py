@@ -1,7 +1,5 @@
 """`comity doctor`: run the machine and cluster diagnostics and print the findings."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

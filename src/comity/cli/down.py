@@ -1,7 +1,5 @@
 """`comity down`: stop a cluster that `comity up` started."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

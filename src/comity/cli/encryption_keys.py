@@ -1,7 +1,5 @@
 """`comity encryption-keys`: rotate the keys that encrypt a node's data at rest."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Where the `comity` program begins: with what cannot wait for the slow imports of `main`."""
 
-from __future__ import annotations
-
 from comity.cli.secret_arguments import hide_secrets
 from comity.system.containers import obey_sigterm
 

@@ -1,7 +1,5 @@
 """Turns errors into a line on standard error and an exit code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn

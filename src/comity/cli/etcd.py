@@ -1,7 +1,5 @@
 """`comity etcd`: serve etcd's v3 API from a cluster."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`comity explain`: print the guarantees of an existing keyspace or a hypothetical configuration."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`comity explore`: model-check a protocol on a small configuration."""
 
-from __future__ import annotations
-
 import gc
 import json
 import signal

@@ -1,7 +1,5 @@
 """`comity export`: write all data to an RDB file."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

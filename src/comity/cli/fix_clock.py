@@ -1,7 +1,5 @@
 """`comity fix-clock`: restore key expiration after the clocks of all nodes were set too far ahead."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`comity import --follow`: set up a follower, show its progress, and report how it ended."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`comity grade`: grade a solution to a course exercise."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`comity import` from a running etcd."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Describes the result of an import, for people and as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any

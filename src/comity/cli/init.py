@@ -1,7 +1,5 @@
 """`comity init`: create the secrets of a secure cluster, and a folder to install on each host."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Annotated

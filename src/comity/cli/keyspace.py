@@ -1,7 +1,5 @@
 """`comity keyspace`: a command-line front end for the KEYSPACE command."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """`comity keyspace stored` and `attach`, for the keyspaces that an external backend has."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from typing import Annotated

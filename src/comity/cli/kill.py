@@ -1,7 +1,5 @@
 """`comity kill`: crash a node of the local cluster to test failover."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`comity lab`: experiments on classic results and impossibilities in distributed systems."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """`comity login` and `comity logout`: save and delete the profile."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`comity logs`: merge the log events of all nodes into one ordered list."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable

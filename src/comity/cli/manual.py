@@ -1,7 +1,5 @@
 """`comity manual`: print a page of the manual, which is installed with comity."""
 
-from __future__ import annotations
-
 from textwrap import fill, indent
 from typing import Annotated
 

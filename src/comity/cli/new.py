@@ -1,7 +1,5 @@
 """`comity new`: create starter code for a protocol or a course exercise."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib.resources import files

@@ -3,8 +3,6 @@
 The options that define a keyspace are named after the arguments of KEYSPACE CREATE.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Reads a password from the terminal or from standard input."""
 
-from __future__ import annotations
-
 import sys
 
 import typer

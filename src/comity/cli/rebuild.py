@@ -1,7 +1,5 @@
 """`comity rebuild`: replace a damaged node with a copy from the other replicas."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`comity recover`: create a new cluster from the survivors after a permanent loss of quorum."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """`comity restore --before`: shows what a restore in place would replace, asks, and reports the result."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """`comity scrub`: verify all stored data and compare the replicas now."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Annotated

@@ -4,8 +4,6 @@ A process that was given one executes itself again, before the slow imports. Its
 in place of each secret. The real arguments travel in the environment, which only the owner can read.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """`comity shards`: list shards, their replicas, running migrations and recent automatic actions."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

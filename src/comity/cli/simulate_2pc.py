@@ -2,8 +2,6 @@
 crashes.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """`comity simulate --all`: run the same seeds for every replication mode."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NoReturn
 

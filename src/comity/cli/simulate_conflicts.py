@@ -1,7 +1,5 @@
 """The options of `comity simulate` that exclude or need each other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 TWO_PHASE = "two-phase"

@@ -1,7 +1,5 @@
 """`comity status`: show the verdict on a cluster's health, and each node's role and replication lag."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

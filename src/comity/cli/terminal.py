@@ -8,8 +8,6 @@ This filter cannot tell a client's line break from ours, so a command also passe
 the stream underneath. Bytes, such as an RDB file, go to that stream too.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

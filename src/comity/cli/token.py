@@ -1,7 +1,5 @@
 """`comity token`: issue and revoke expiring access tokens."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

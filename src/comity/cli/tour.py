@@ -1,7 +1,5 @@
 """`comity tour`: explain each step, wait for Enter, run the command and check its reply."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`comity trace`: run one Redis command and show its spans from all nodes."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence

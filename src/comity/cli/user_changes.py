@@ -1,7 +1,5 @@
 """Runs a command about users or tokens, and names the nodes that have missed a revocation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Declares the options that take a duration or a size, lets switches take a boolean, and checks paths."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -2,8 +2,6 @@
 any single node or the metadata group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

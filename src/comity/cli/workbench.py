@@ -1,7 +1,5 @@
 """`comity workbench`: test a distributed program written in any language under injected faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -6,8 +6,6 @@ messages that invalidate the near cache. `check` verifies all of that before a c
 a mismatch that showed only while a reply is parsed would report an applied write as failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

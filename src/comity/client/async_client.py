@@ -1,7 +1,5 @@
 """redis-py's asyncio client for a whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Failover connections and their pool, for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, cast

@@ -4,8 +4,6 @@ Each refresh is a short task, and a timer starts the next. One lasting task was 
 for all its tasks would hang, and one that closes its loop before the client would get a warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Executes the commands of a change feed's reader with a redis-py client."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Routes commands to nodes, using the metadata that the server's COMMAND reply provides."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 

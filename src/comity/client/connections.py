@@ -1,7 +1,5 @@
 """Failover connections and their pool, for threads. These coroutines block and never suspend."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A refresh is written once, as a coroutine. `ThreadRefresher` runs it on a thread
 `async_discovery` on the event loop.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ A mistake in one direction hides lost writes, and in the other reports false vio
 that guarantees that nothing was executed counts as a definite failure.
 """
 
-from __future__ import annotations
-
 import re
 
 import redis

@@ -1,7 +1,5 @@
 """Executes a client's commands and pipelines: acquires a connection and retries until a final reply."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Lets a redis-py connection switch between nodes, for both threads and asyncio."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from typing import Any

@@ -4,8 +4,6 @@ The waiters for one lease on one store share a `Listener`, so that they need onl
 with XREAD, because a blocking pop would add a write to each hand-over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """What a client knows of one node."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ usable again.
 Only the call that holds the connection modifies the cache. Any thread may read it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The options that both clients accept in addition to those of redis-py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from decimal import Decimal

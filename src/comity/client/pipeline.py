@@ -1,7 +1,5 @@
 """Pipelines and transactions: the executor fetches the replies, and redis-py's callbacks convert them."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from abc import abstractmethod

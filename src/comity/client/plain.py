@@ -4,8 +4,6 @@ Those are the connections of a user's pool, of a Unix socket and of redis-py's c
 numbers, so a write gets one attempt. Connecting, reads and subscriptions keep redis-py's retries.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

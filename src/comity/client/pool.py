@@ -1,7 +1,5 @@
 """A bounded pool of connections to any of the nodes. Waiting calls are served in FIFO order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

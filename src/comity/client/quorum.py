@@ -1,7 +1,5 @@
 """Sends signed requests to all replicas of a Byzantine keyspace. `BftClient` verifies their replies."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl

@@ -4,8 +4,6 @@ A request ID is a random client ID and a sequence number. A connection uses one 
 group, and counts from 1 in each.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 

@@ -1,7 +1,5 @@
 """The deadline, exponential backoff and retry budget of client calls."""
 
-from __future__ import annotations
-
 import random
 import time
 

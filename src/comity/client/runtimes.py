@@ -4,8 +4,6 @@ Logic is written once, as coroutines that await only a `Runtime`. On threads the
 A simulated cluster brings its own runtime, which resumes them in virtual time.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import atexit

@@ -1,7 +1,5 @@
 """A check of the server's certificate that all connections of a client make before they log in."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Only the levels between linearizable and eventual need them. A token describes w
 Only servers can merge tokens, so a session may hold one for each concurrent request.
 """
 
-from __future__ import annotations
-
 import threading
 
 from comity.client.topology import LINEARIZABLE

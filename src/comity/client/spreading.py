@@ -5,8 +5,6 @@ of tracking's REDIRECT. The processes of a machine agree without talking, becaus
 of the nodes from the machine's number or name.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable

@@ -2,8 +2,6 @@
 group.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterable, Mapping, Sequence

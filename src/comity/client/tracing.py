@@ -4,8 +4,6 @@ A traced call is preceded by COMITY.TRACE in the same write. The nodes keep thei
 only when the trace is read. A tracing error must never fail the call.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Implements `trust="quorum"` by connecting the client to a verifying proxy in the same process."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager

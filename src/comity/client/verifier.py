@@ -4,8 +4,6 @@
 one on a thread, at a Unix socket in a directory that no other user can access.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -13,8 +13,6 @@ The two forms are equivalent; store and send `VersionSet`. A read returns the si
 write passes that context back, supersedes every version in it, and becomes a sibling of all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

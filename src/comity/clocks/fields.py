@@ -1,7 +1,5 @@
 """The checks of a clock's fields, which also undo what JSON does to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from itertools import pairwise

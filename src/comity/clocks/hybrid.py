@@ -15,8 +15,6 @@ There are two additions to the paper. A counter overflow carries into the wall p
 And a remote time that is too far ahead is rejected, so that one bad clock cannot drag all others forward.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Leslie Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", CACM 1978.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.clocks.fields import whole_number

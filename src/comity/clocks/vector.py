@@ -4,8 +4,6 @@ Colin Fidge, "Timestamps in Message-Passing Systems That Preserve the Partial Or
 Friedemann Mattern, "Virtual Time and Global States of Distributed Systems", 1989.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Any

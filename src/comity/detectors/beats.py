@@ -1,7 +1,5 @@
 """The base of the all-to-all heartbeat detectors, which have one timeout for suspect and one for dead."""
 
-from __future__ import annotations
-
 import abc
 import heapq
 from collections.abc import Callable, Iterable, Mapping

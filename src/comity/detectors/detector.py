@@ -6,8 +6,6 @@ they may suspect live nodes and are slow to suspect dead ones. Decisions based o
 they are wrong.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 from collections.abc import Callable, Iterable, Mapping

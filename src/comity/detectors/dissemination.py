@@ -1,7 +1,5 @@
 """Piggybacks membership updates on pings and acks (SWIM 4.1), each a bounded number of times."""
 
-from __future__ import annotations
-
 import functools
 import math
 

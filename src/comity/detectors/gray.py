@@ -12,8 +12,6 @@ minority of the reporting nodes is avoided, so that a majority always remains. A
 fresh report, and is left to the other detectors.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """The simplest failure detector, which suspects a member after a fixed timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from comity.detectors.beats import BeatDetector

@@ -1,7 +1,5 @@
 """SWIM's membership table, in which each member's (incarnation, status) only increases (SWIM 4.2)."""
 
-from __future__ import annotations
-
 from comity.detectors.detector import Status
 from comity.replica import NodeId, SeededRng
 

@@ -1,7 +1,5 @@
 """The messages of the failure detectors, and their codec. The envelope identifies the sender."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

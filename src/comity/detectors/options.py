@@ -1,7 +1,5 @@
 """The options of the failure detectors. Durations are in nanoseconds; invalid values raise `ValueError`."""
 
-from __future__ import annotations
-
 from comity.replica.options import Options
 from comity.units import MILLISECOND_NS, SECOND_NS
 

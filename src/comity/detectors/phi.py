@@ -18,8 +18,6 @@ Additions to the paper:
 - Other traffic (`on_contact`) ends a silence but is not sampled, because it is not periodic.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import deque

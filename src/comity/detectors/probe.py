@@ -1,7 +1,5 @@
 """The state of SWIM probing (SWIM 3.1): this node's probe, indirect probes for others, and local health."""
 
-from __future__ import annotations
-
 from comity.replica import NodeId
 
 

@@ -1,7 +1,5 @@
 """The suspicion timeout: how long a suspected member has to refute (SWIM 4.2; Lifeguard, LHA-Suspicion)."""
 
-from __future__ import annotations
-
 import functools
 import math
 

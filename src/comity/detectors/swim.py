@@ -5,8 +5,6 @@ suspected, and declared dead unless it refutes in time. Membership updates are p
 so the load per node is independent of the cluster's size.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

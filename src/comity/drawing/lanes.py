@@ -3,8 +3,6 @@
 Each diagram does its own layout. Coordinates are in pixels, with y increasing downwards.
 """
 
-from __future__ import annotations
-
 import math
 
 from comity.drawing.svg import Markup, path, text

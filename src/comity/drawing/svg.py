@@ -4,8 +4,6 @@ Diagrams use light colours, and `DARK` maps each grey to its dark-mode equivalen
 modes. Write `white` for anything that must stay white.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from xml.sax.saxutils import escape

@@ -4,8 +4,6 @@ permission for a second.
 A token of etcd's API is one of comity's access tokens, so every front accepts it, and it ends as they do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time

@@ -4,8 +4,6 @@ The client's executor routes, fails over and retries. Only the work for each com
 redis-py packs a command in Python and sets a timer for each reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any

@@ -3,8 +3,6 @@
 Each function returns a new exception, because a shared one would collect the tracebacks of all its uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """One front: its services on a port, and the tasks that run beside them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress

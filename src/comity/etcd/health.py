@@ -2,8 +2,6 @@
 so a response is one of a few fixed texts. The front's log says why it is not ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

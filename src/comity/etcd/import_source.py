@@ -1,7 +1,5 @@
 """Reads the keys of a running etcd at one revision, and its leases, for an import."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from itertools import count

@@ -4,8 +4,6 @@ The copy is built under another key, read back, and then renamed. So clients see
 one, and an import that fails changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Batching: the calls that arrive while a pipeline is under way leave together as the next one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The front's link to the cluster: batched commands on the map, and the headers of responses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The fronts as etcd's members, from whose list clients take their endpoints. Also Status and Alarm."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The front's `/metrics`. As on a node's admin port, it needs a user who may run `INFO`, and names no key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping

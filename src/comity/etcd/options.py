@@ -1,7 +1,5 @@
 """The options of a front. This module imports no protobuf, so the command can check them without it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """The keyspace that holds the map: its creation, and the checks that it keeps etcd's guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

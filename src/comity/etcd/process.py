@@ -1,7 +1,5 @@
 """A front as a process: its event loop, log and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """The ticks with which the map ends leases, and sweeps compacted versions and large deletions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ Unlike `comity.checkers`, which checks complete histories, this monitor keeps on
 verdict, so traces with different pasts can merge into one state. The tests compare the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Cores are mutable and need not be copyable, so a core's state is represented by 
 Each step builds a new core and replays them.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Iterator
 from dataclasses import dataclass, field

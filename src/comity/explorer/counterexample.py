@@ -1,7 +1,5 @@
 """Renders a counterexample trace as lines of text and as a space-time diagram."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

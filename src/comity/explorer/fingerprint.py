@@ -1,7 +1,5 @@
 """Fingerprints a core's state by hashing its whole object graph, without cooperation from the core."""
 
-from __future__ import annotations
-
 import marshal
 from collections import deque
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ behind the messages in flight. The receiver gets any number of them, and can los
 own, which is cheaper than to branch on every combination at the crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby, takewhile
 

@@ -1,7 +1,5 @@
 """The `Model` interface: pure functions from a node's state and an input event to its next state."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass

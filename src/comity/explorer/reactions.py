@@ -4,8 +4,6 @@ Two optimistic assumptions shrink the state space, and both are verified on ever
 uses: that node IDs are symmetric, and that a node which ignores a message will always ignore it.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Hashable, Mapping

@@ -1,7 +1,5 @@
 """What a model asks for beyond safety: reachable states, freedom from deadlock, and ordered links."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Commands and error replies as Python values, for callers in the same process as a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 Argument = bytes | str | int | float

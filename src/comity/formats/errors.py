@@ -1,7 +1,5 @@
 """Errors raised for malformed wire and disk data."""
 
-from __future__ import annotations
-
 
 class FormatError(ValueError):
     """Data that does not conform to its format."""

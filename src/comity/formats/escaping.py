@@ -4,8 +4,6 @@ Printable UTF-8 stays as it is. A backslash becomes `\\`, and every other byte `
 That includes invisible characters and those that reorder text, with which one key could pose as another.
 """
 
-from __future__ import annotations
-
 import re
 
 TRUNCATION_MARK = "…"

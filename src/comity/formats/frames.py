@@ -15,8 +15,6 @@ frames may come between them, but no parts of another message.
 The connection handshake is in `comity.formats.handshake`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, cast

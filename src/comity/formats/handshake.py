@@ -10,8 +10,6 @@ The dialler is the node that connects. Each frame holds one small message of gro
 A node without a key sends an empty proof. The listener may reject the connection at any time, with a reason.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Inline commands: one line of space-separated arguments, as typed in telnet, with Redis's quoting."""
 
-from __future__ import annotations
-
 import re
 
 from comity.formats.errors import ProtocolError

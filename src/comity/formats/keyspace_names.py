@@ -4,8 +4,6 @@ Database N is stored in the keyspace `:dbN`. No key can select that keyspace, be
 text before its first colon, and no other keyspace can have that name.
 """
 
-from __future__ import annotations
-
 import re
 
 _DATABASE_NAME = re.compile(r":db([1-9][0-9]{0,8})")

@@ -1,7 +1,5 @@
 """Reassembly of large snapshot values and peer messages that were split into parts."""
 
-from __future__ import annotations
-
 from comity.formats.errors import FormatError
 
 

@@ -1,7 +1,5 @@
 """Splits an encoded RESP array into its encoded elements, or replaces its errors, without decoding it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

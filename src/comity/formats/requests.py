@@ -12,8 +12,6 @@ request. Chunks that may contain these take the Python path.
 `parse_single` is a stateless shortcut that may replace `RequestParser.feed` while `accepts_single` is true.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import compress

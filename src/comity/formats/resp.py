@@ -3,8 +3,6 @@
 Specification: https://redis.io/docs/latest/develop/reference/protocol-spec/
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Most clients send a whole request or pipeline before they read a reply. If the c
 they would report a reset and not the error.
 """
 
-from __future__ import annotations
-
 import re
 
 from comity.formats.errors import ProtocolError

@@ -10,8 +10,6 @@ offset size    field, integers big-endian
 ====== ======= =====================================================================
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Annotated

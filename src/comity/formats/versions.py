@@ -13,8 +13,6 @@ do not know them can ignore them. A speculative run never commits in a log entry
 own (`comity.store.scripts.effects`), so a changed command needs nothing but its constant.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.formats import phrases

@@ -31,8 +31,6 @@ Checksums alone could not tell the two apart if several unsynced frames reached 
 frame still counts as corruption if its header is missing and one of its values holds a copy of a later frame.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple

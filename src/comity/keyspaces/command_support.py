@@ -1,7 +1,5 @@
 """Determines which commands a keyspace supports, and why it rejects the others."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

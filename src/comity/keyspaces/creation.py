@@ -1,7 +1,5 @@
 """Validates a requested keyspace and starts its creation, for both commands and node settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ A swap takes two catalogue updates, like the last stages of a migration:
    group does not respond, the swap is cancelled instead.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace

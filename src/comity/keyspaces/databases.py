@@ -4,8 +4,6 @@ Database 0 consists of `default` and the named keyspaces. Every other database i
 created on the first write. `Catalogue.databases` records only the assignments that SWAPDB has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, number_in_name

@@ -5,8 +5,6 @@ marked as done, or removed if the command certainly did nothing. If the node nev
 event stays as it is. A flush that only repeats an earlier one merges into its event once both are done.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

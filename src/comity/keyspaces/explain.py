@@ -5,8 +5,6 @@ Web Services", 2002. PACELC: Abadi, "Consistency Tradeoffs in Modern Distributed
 2012.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
 from typing import Any

@@ -10,8 +10,6 @@ catalogue without keys until their events have expired. A reader finishes all of
 target, which keeps the events of each key in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import dropwhile
 from typing import Any

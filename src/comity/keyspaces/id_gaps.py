@@ -9,8 +9,6 @@ The IDs in a gap count as those of dropped groups. Two histories that allocate n
 probability of about n in 250,000.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.formats.versions import WITH_ID_GAPS

@@ -1,7 +1,5 @@
 """Protocol capabilities, and validation of a keyspace's options and consistency level."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lists the keyspace changes that the catalogue records as unfinished or cancelled, for a node's status."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, GroupSpec, find

@@ -1,7 +1,5 @@
 """Recognizes a node that the members refuse, whose view of the cluster must not be trusted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.formats import phrases

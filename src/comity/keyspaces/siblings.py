@@ -1,7 +1,5 @@
 """How many siblings, which are concurrent values of one key, a keyspace can hold."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.protocols.quorum.arithmetic import SIBLINGS

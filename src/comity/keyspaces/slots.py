@@ -4,8 +4,6 @@ The map follows the shards of one keyspace, so that most commands reach a node t
 executes or proxies commands for other keyspaces as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

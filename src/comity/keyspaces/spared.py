@@ -8,8 +8,6 @@ A standby can reach format 17 before its follower knows of marks. So a follower 
 its CONFIG RESET clears no mark, and its KEYSPACE CREATE gives `ALL` by default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

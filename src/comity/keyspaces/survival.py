@@ -1,7 +1,5 @@
 """Whether a replica group outlasts the loss of some of its nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

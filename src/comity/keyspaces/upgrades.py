@@ -5,8 +5,6 @@ also copy an unknown setting to its standby. The state is therefore stored as an
 no node can have: every release keeps it, and none applies, shows or copies it.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

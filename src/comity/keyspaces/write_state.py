@@ -3,8 +3,6 @@
 The state is part of the catalogue. It belongs to one cluster, so no restore or import copies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

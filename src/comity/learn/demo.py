@@ -1,7 +1,5 @@
 """The failover demo: kills one leader and pauses the next under load, then checks the history."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

@@ -6,8 +6,6 @@ after it has stopped making decisions or has run for `MAX_BALANCING_MS`. A node'
 multiplied by its speed.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.measure.clients import OK, WRITE, ProbeConnection, Sample

@@ -4,8 +4,6 @@ Independent clients send Poisson traffic at 40 % of the capacity of three equal 
 queue in order, and reports its average latency with each reply.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

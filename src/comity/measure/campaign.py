@@ -1,7 +1,5 @@
 """Running measurements for many plans and seeds in parallel worker processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from comity.measure.failover import (

@@ -1,7 +1,5 @@
 """SVG charts of PACELC trade-offs, failover times and load balancers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 

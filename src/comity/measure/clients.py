@@ -5,8 +5,6 @@ many as a fast one (no coordinated omission). Each key has one writer with one w
 versions are ordered and a read shows which one it saw.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

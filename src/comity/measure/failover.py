@@ -5,8 +5,6 @@ is the longest that any client goes without an acknowledgement, from its last on
 of the trial.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 

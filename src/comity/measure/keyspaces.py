@@ -5,8 +5,6 @@ Each seed simulates a full cluster with probes on every node (see `clients`) and
 idle cluster with uniform link delays and negligible disk and CPU time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Nodes are labelled with their zones, so replicas are spread out and a node witho
 Clients on each node write, and read at every supported consistency level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Aggregation of measured runs into statistics, and comparison of those with a protocol's guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Why a member is out of touch with the others, as far as the evidence goes."""
 
-from __future__ import annotations
-
 import msgspec
 
 AWAY = "away"

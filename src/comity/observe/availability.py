@@ -1,7 +1,5 @@
 """Whether a keyspace can be read and written at one node. `Readiness` decides that."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A task reports a failure by logging its event. A test requires that each event a
 to a task here, or reaches the verdict in another way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

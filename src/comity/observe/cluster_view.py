@@ -3,8 +3,6 @@
 The fields are in the order of the JSON.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

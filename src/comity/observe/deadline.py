@@ -1,7 +1,5 @@
 """The rule by which a long task is given more time: it may take as long as it keeps advancing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The error codes under which metrics and statuses count errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 # fmt: off

@@ -5,8 +5,6 @@ them on as they are, and this module declares those that have a reader. A field 
 not report it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """A node's summary of scrubbing and repair, which every operator tool and alert reads."""
 
-from __future__ import annotations
-
 import msgspec
 
 DAMAGED, DIVERGED, NO_MAJORITY = "damaged", "diverged", "no-majority"

@@ -1,7 +1,5 @@
 """Writes structured log events to stderr, as JSON lines or plain text."""
 
-from __future__ import annotations
-
 import json
 import sys
 import traceback

@@ -3,8 +3,6 @@
 Event names are a released interface and never change. Messages may change in any release.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

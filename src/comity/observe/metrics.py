@@ -1,7 +1,5 @@
 """Renders a node's Prometheus metrics on each scrape."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterable, Iterator
 from copy import copy

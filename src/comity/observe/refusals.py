@@ -4,8 +4,6 @@ A test sorts each error that clients can get, and each reason why they wait, int
 that pass by themselves.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

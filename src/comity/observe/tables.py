@@ -1,7 +1,5 @@
 """Plain-text tables without borders, which look the same on a terminal and in a pipe."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """Decodes JSON that a node of another release, or a user's protocol, may have shaped differently."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

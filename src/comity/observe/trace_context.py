@@ -4,8 +4,6 @@ Nodes and `comity.blocks.tracing` share the format. The client finds the caller'
 without importing that block.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """A JSON client for the admin HTTP port of a node."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 from http.client import HTTPException

@@ -1,7 +1,5 @@
 """Reads audit logs and checks them for tampering."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ A process that is alone has no heartbeat, and one that was killed leaves its log
 them apart, because a running process confirms that in its log.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

@@ -1,7 +1,5 @@
 """Refuses a new backup that would expose or lack data, unless the operator has chosen that."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 
 import msgspec

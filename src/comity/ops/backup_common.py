@@ -1,7 +1,5 @@
 """Helpers that backup, restore and recovery share."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import socket

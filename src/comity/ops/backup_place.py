@@ -1,7 +1,5 @@
 """The warning of `comity deploy` and `comity doctor` for a backup that would be lost together with a node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ It uses one process and one event loop, and encodes the requests before the cloc
 it shares with the server, it competes with the server for CPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

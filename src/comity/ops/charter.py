@@ -1,7 +1,5 @@
 """Creates, amends and activates the charter (signed membership) of a Byzantine keyspace."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

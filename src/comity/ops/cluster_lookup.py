@@ -1,7 +1,5 @@
 """Finds the cluster to connect to, for both the command line and `comity.connect`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

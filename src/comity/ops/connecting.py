@@ -1,7 +1,5 @@
 """`comity.connect` and `comity.async_connect`: clients for the cluster that the command line would use."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads from the nodes' statuses how far replicas have got with copying their data."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -4,8 +4,6 @@ A gateway is a permanent learner of the metadata group: it does not vote and sto
 the metadata log, so it knows where to forward each command.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

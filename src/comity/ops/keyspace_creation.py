@@ -1,7 +1,5 @@
 """Lets a tool create a copy of a keyspace, even soon after one with the same name was dropped."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

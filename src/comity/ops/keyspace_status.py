@@ -3,8 +3,6 @@
 The leader of the metadata group is queried first, because it knows the progress of migrations.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -2,8 +2,6 @@
 COMITY_CA.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import ssl

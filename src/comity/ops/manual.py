@@ -1,7 +1,5 @@
 """Reads the manual that is installed with comity. Messages cite it as `comity manual PAGE`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The index is built in memory for each search, so it is never out of date. A newc
 manual's own words, so a section is also found by its phrases in the subject index, `search-terms.toml`.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import tomllib

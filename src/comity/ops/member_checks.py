@@ -1,7 +1,5 @@
 """Finds the likely mistakes in a membership change before it is sent."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

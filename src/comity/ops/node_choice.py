@@ -5,8 +5,6 @@ The first address has a short head start, after which all are asked at once, and
 wins. If none does, the others are ranked, because commands such as INFO work without a quorum.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -1,7 +1,5 @@
 """Rejects a node that is too old for the tools, which would misread its replies."""
 
-from __future__ import annotations
-
 from comity.formats.versions import FLOOR
 from comity.observe.status import Status
 from comity.ops.errors import CommandError

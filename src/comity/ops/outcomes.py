@@ -4,8 +4,6 @@ A wrong classification either hides lost writes or reports false violations. Onl
 "not executed" therefore counts as a failure, and everything else is unknown.
 """
 
-from __future__ import annotations
-
 import redis
 from redis import exceptions
 

@@ -1,7 +1,5 @@
 """Supervises a long-running child process whose output goes to a log file."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The profile: the cluster and the login that this user has saved, in a file that no other user can read."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

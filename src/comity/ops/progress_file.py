@@ -1,7 +1,5 @@
 """Lets a child process report its progress in a file, so that its parent ends it only once it is stuck."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

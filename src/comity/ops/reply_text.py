@@ -3,8 +3,6 @@
 hiredis cannot do the reading, because it returns the same value for a status and a string.
 """
 
-from __future__ import annotations
-
 from typing import BinaryIO, NamedTuple
 
 from comity.formats.errors import ProtocolError

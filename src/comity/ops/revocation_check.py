@@ -1,7 +1,5 @@
 """Checks that every node rejects revoked certificates, by presenting it their serial numbers."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

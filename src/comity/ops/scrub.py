@@ -1,7 +1,5 @@
 """Runs a scrub on a whole cluster, and sums up what its nodes report about the integrity of their data."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

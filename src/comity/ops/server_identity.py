@@ -5,8 +5,6 @@ system's authorities, which sign certificates for anyone, and it reads no revoca
 checks to each connection.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import suppress

@@ -5,8 +5,6 @@ the open transaction that later commands rely on. Only a first command that its 
 another, because a user with few rights cannot ask beforehand which node serves.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Collects a support bundle: the diagnostics of every node, without keys, values or passwords."""
 
-from __future__ import annotations
-
 import io
 import json
 import platform

@@ -4,8 +4,6 @@ An address is HOST:PORT, with brackets around an IPv6 host, as in `[::1]:7001`. 
 brackets, which is how sockets, certificates and the host fields of Redis replies need it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104

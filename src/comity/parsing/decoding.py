@@ -1,7 +1,5 @@
 """Converts text to UTF-8 with line feeds. It is UTF-8, unless a byte order mark says that it is UTF-16."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads the value of a named setting. Its name gives the unit, as in `election_ns` or `cache_bytes`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from types import NoneType, UnionType

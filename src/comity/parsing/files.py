@@ -1,7 +1,5 @@
 """Reads whole text files of limited size. Every function raises `OSError`, including `UnreadableText`."""
 
-from __future__ import annotations
-
 import codecs
 import os
 

@@ -1,7 +1,5 @@
 """Measures the nesting of JSON and TOML without recursion, before a recursive parser sees the text."""
 
-from __future__ import annotations
-
 import re
 from itertools import accumulate
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks of Python arguments that the client and the library's parts share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from numbers import Number
 

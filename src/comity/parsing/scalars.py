@@ -1,7 +1,5 @@
 """Parses sizes, durations, booleans and log levels. Units and words are case-insensitive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Parses points in time."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime  # noqa: TID251 - only parses; the caller passes the time in

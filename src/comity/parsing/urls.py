@@ -3,8 +3,6 @@
 The errors never quote credentials, or the value of an option that is a secret.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from difflib import get_close_matches

@@ -10,8 +10,6 @@ then planned from the same measurements, until further ones gain too little.
 Before that, replicas that share a location without need are moved apart, whatever the load.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice

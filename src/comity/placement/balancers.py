@@ -4,8 +4,6 @@ A balancer chooses among equivalent nodes and keeps no statistics. The caller tr
 observed latency, and the latency that each node reports.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The shard map of a keyspace, which assigns each key to a replication group."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Redis Cluster's 16,384 hash slots. Keys with the same hash tag share a slot."""
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 from collections.abc import Collection
 

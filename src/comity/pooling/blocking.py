@@ -1,7 +1,5 @@
 """Runs coroutines that threads share with asyncio. For a thread, they block instead of suspending."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any
 

@@ -4,8 +4,6 @@ A released item goes straight to the longest-waiting caller. If it were made idl
 woken, a newcomer could take it first.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Finds out whether a database connection is in a transaction, for which PEP 249 has no call."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One-shot wake-up signals, for a thread and for an asyncio task."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

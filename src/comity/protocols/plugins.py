@@ -3,8 +3,6 @@
 A plugin is imported only when it is named, so a broken one affects no other.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """Exceptions raised by replication cores, the state machines that implement a protocol on one replica."""
 
-from __future__ import annotations
-
 
 class ReplicaError(Exception):
     """The base class of the errors that a core raises."""

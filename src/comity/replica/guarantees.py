@@ -1,7 +1,5 @@
 """Machine-readable consistency, availability and latency guarantees of a replication protocol."""
 
-from __future__ import annotations
-
 import msgspec
 
 ANYWHERE = "anywhere"

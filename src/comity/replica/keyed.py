@@ -5,8 +5,6 @@ in `Cells`, which the host makes durable. Each client request is an `Operation` 
 to it: a `RegisterSemantics` or `LatticeSemantics` executes the commands.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol

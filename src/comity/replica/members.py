@@ -1,7 +1,5 @@
 """Group membership and the operations that change it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica.effects import NodeId

@@ -1,7 +1,5 @@
 """The checks that the options of protocols and failure detectors have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

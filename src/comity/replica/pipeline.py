@@ -1,7 +1,5 @@
 """Sends ahead of a peer that asks for one part after another, so that a transfer fills a long link."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A replica's diagnostics: recent events, event counts and dropped messages."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decides to which peers a timer may resend a request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.replica.effects import NodeId

@@ -1,7 +1,5 @@
 """Deterministic random numbers for the code that does no I/O."""
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import TypeVar

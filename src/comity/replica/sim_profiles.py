@@ -5,8 +5,6 @@ tuple of `DiagramStyle`. By default a protocol gets one profile with every opera
 messages are styled by the words in their names.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 import msgspec

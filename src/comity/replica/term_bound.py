@@ -14,8 +14,6 @@ lock out replicas for good once a faulty node had reached it. Epochs need no bou
 group issues views.
 """
 
-from __future__ import annotations
-
 ALWAYS_PLAUSIBLE_STEP = 1000
 """The increase that is always accepted. After a bogus value at the bound, this lets a replica whose clock was
 set back still follow its peers.

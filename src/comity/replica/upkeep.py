@@ -1,7 +1,5 @@
 """Optional interfaces of a `KeyedCore`, which the node uses to list keys and to reclaim expired ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, runtime_checkable
 

@@ -4,8 +4,6 @@ The metadata group, a Raft group, issues views with increasing epochs (Vertical 
 2009). The epoch is a fencing token: a replica that has adopted a view rejects messages from older ones.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica.effects import NodeId

@@ -1,7 +1,5 @@
 """Walks over `Cells` that can pause among deleted keys, which a disk-backed store has to step over."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.replica.keyed import Cells

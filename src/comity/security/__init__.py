@@ -3,5 +3,3 @@
 This package does no I/O and reads no clock; `comity.node.auth.acl` drives it. `users` defines users and
 Redis's ACL rules, and `rights` checks a command against a user's permissions.
 """
-
-from __future__ import annotations

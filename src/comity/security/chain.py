@@ -3,8 +3,6 @@
 The digests use no secret, so the chain alone does not expose a cut-off end or recomputed digests.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Values use AES-GCM with their location as associated data, so that one cannot be
 names use the deterministic AES-SIV, because they must be looked up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from itertools import count

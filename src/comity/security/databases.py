@@ -1,7 +1,5 @@
 """Which numbered databases a command accesses, for the ACL rules `db=`, `alldbs` and `resetdbs`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.store.command import Command

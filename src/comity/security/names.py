@@ -1,7 +1,5 @@
 """The command names that ACL rules use, such as `get`, or `client|kill` for a subcommand."""
 
-from __future__ import annotations
-
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.introspection.categories import CATEGORIES

@@ -3,8 +3,6 @@
 Argon2 is deliberately slow, so a node runs it off the event loop.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable
 

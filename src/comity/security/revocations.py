@@ -4,8 +4,6 @@ It maps a key to the time, in Unix milliseconds, by which the credentials have c
 token's ID, or stands for all earlier tokens or all earlier certificates of a user name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from comity.security.tokens import MAX_CLOCK_SKEW_MS, MAX_LIFETIME_MS, Token

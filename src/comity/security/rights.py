@@ -1,7 +1,5 @@
 """ACL permission checks. They run for every command, so the common case is cached."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple

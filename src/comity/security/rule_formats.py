@@ -1,7 +1,5 @@
 """The ACL rules that wait for an upgrade, because a node disables a user whose rules it cannot parse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

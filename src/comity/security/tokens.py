@@ -4,8 +4,6 @@ A token is `comity_`, a msgpack payload in base64, and an HMAC-SHA256 signature.
 one cluster, so the token is invalid in any other.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac

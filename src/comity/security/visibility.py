@@ -4,8 +4,6 @@ Permission to run such a command is not permission to read data: a monitoring ac
 key patterns. In every function, the permissions None stand for no access to any key.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The audit log's files: durable appends, rotation, and removal of the oldest files."""
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Iterator, Sequence

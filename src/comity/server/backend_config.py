@@ -1,7 +1,5 @@
 """The settings of a disposable process: `comity serve --backend URL`."""
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Mapping

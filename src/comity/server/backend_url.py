@@ -1,7 +1,5 @@
 """The operator's own backend URL, which may have secrets. Clients' URLs follow `EngineOptions` instead."""
 
-from __future__ import annotations
-
 import re
 
 from comity.protocols.engine.options import EXAMPLES, URL, has_password

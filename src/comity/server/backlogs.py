@@ -20,8 +20,6 @@ its last replies are sent.
 What was read ahead still runs after the client has ended its input, or has reset its connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -7,8 +7,6 @@ Go rejects a whole certificate if the host of such a URI is not like a domain na
 therefore goes in the path: `comity:///prod%20eu/node/3`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence

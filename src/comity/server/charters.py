@@ -4,8 +4,6 @@ A charter (NAME.charter) lists a keyspace's replicas and clients with their publ
 node-N.key, client-NAME.key and operator.key.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from comity.parsing import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8

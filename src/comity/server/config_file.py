@@ -1,7 +1,5 @@
 """Reads the TOML configuration file, and explains a redis.conf that was given in its place."""
 
-from __future__ import annotations
-
 import os
 import re
 import tomllib

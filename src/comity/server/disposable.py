@@ -5,8 +5,6 @@ it could store one itself. Processes with the same cluster name derive the same 
 They therefore share their rows as the nodes of a cluster do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

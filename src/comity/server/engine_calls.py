@@ -3,8 +3,6 @@
 Each backend has its own threads, so one that hangs does not block the others.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from asyncio import TimerHandle

@@ -1,7 +1,5 @@
 """Errors that prevent a node from starting or continuing, each with a cause and a remedy."""
 
-from __future__ import annotations
-
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
 

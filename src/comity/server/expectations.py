@@ -3,8 +3,6 @@
 They are not settings, because a setting would need a restart.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the child processes that build RDB files, so that their work does not compete with the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

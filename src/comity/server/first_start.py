@@ -3,8 +3,6 @@
 A node that has data always starts, because a refusal would be an outage. The alert `open-access` covers it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -6,8 +6,6 @@ loads the library again from a copy of its file. Starting more threads would not
 that the parent had queued, on the parent's files.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Checks the etcd front that the deployment has put beside a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -10,8 +10,6 @@ is treated as a broken invariant and stops the node, rather than risk a wrong re
 status and metrics call the host directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

@@ -7,8 +7,6 @@ node then ignores the key in its secrets and receives the new one from the clust
 Every check here runs before the data directory is created or changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing, suppress

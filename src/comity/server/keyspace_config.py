@@ -1,7 +1,5 @@
 """Parses configured keyspaces: `carts=gossip:causal` as a flag, or `[keyspaces.carts]` in a file."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping, Sequence
 from typing import Any

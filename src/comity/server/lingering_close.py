@@ -4,8 +4,6 @@ A socket that is closed while its peer still sends is reset, and the peer then l
 not received. So the node ends only its own direction, and discards the input until the client closes too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

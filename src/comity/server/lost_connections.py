@@ -4,8 +4,6 @@ A loader that sends a pipeline and exits without reading causes a reset. Since t
 that pipeline may not have run by then. The client is treated like one that has ended its input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tunes Python's garbage collector and the C allocator for a server process."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

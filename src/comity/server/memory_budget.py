@@ -4,8 +4,6 @@ The shares are upper limits that are rarely all reached at once, and the size of
 estimated. So `CacheGovernor` also measures the process, and shrinks the caches when it nears the budget.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntFlag
 

@@ -1,7 +1,5 @@
 """The task that keeps a node within its memory budget, and frees memory without long pauses."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterable

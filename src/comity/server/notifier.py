@@ -1,7 +1,5 @@
 """Sends alert notifications by webhook or email."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import smtplib

@@ -1,7 +1,5 @@
 """Reads the facts about this process that INFO and MEMORY report."""
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

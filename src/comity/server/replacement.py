@@ -13,8 +13,6 @@ each protocol. The next free ID may have been used before, and a StatefulSet's n
 rebuild would let one bug make all nodes discard their data.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Measures a node's CPU, memory and disk usage for status reports."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A worker thread that runs blocking tasks in order and reports back on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

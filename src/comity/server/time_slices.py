@@ -20,8 +20,6 @@ turns, the event loop would get only one share of the interpreter. Handlers writ
 every short command, and a lower limit on work would refuse searches that can complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -9,8 +9,6 @@
 The certificate files are polled, so renewals and revocations take effect without a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

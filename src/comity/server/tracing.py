@@ -6,8 +6,6 @@ The OpenTelemetry SDK is not used, because its clocks, randomness and threads wo
 simulation. A node keeps its last 4,096 spans as plain values instead.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ wait forever. The watchdog tells the peers, and disconnects the clients. Syncing
 case, at the price of two thread switches for every write.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Simulation of a Byzantine keyspace. The attackers never stop, and only honest replicas are checked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Violations found by a simulation."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -3,8 +3,6 @@
 The operator looks as `comity status` does, by asking every node, and as the dashboard does, by asking one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple

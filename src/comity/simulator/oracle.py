@@ -3,8 +3,6 @@
 A keyspace that may lose acknowledged writes is checked only with `watch_lossy`. Strict cases add `oracles`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from typing import Any

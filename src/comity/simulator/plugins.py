@@ -3,8 +3,6 @@
 Plans and cases carry the protocol's source, so each worker process and each replay loads it independently.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -5,8 +5,6 @@ shrinking it finds nothing. The check boots a cluster without faults or message 
 A failure that needs a fault or a lost message passes this check, and the campaign reports it as a violation.
 """
 
-from __future__ import annotations
-
 import traceback
 from typing import Any
 

@@ -3,8 +3,6 @@
 State in a newer format must never reach the disk of a node that runs it.
 """
 
-from __future__ import annotations
-
 from comity.formats.versions import SUPPORTED, Formats
 from comity.simulator.errors import ViolationFound
 from comity.store.engines import Engine, layout

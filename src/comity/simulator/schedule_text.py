@@ -1,7 +1,5 @@
 """The text form of a case, one event per line: printed for shrunk cases, and parsed as a fixed schedule."""
 
-from __future__ import annotations
-
 import re
 from difflib import get_close_matches
 from functools import cache

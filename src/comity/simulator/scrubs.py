@@ -1,7 +1,5 @@
 """Runs scrubs during a simulation with `Settings.scrub_ms`, and checks that they end without an alarm."""
 
-from __future__ import annotations
-
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.units import MILLISECOND_NS

@@ -1,7 +1,5 @@
 """The `Case`: all inputs of a simulation, as one value that can be saved and replayed."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ Raft is tested as the `default` keyspace, with the full workload. Every other pr
 keyspace, which is created before the faults start.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ clients read the same keys soon afterwards. With the classic protocol (`two_phas
 until the coordinator restarts; with `CommitProtocol` the participants resolve the transaction themselves.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterable
 from functools import partial

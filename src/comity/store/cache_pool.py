@@ -4,8 +4,6 @@ Each cache has a hot and a cold generation. The pool ages them in turn, so toget
 cache: an idle shard's entries disappear, and a busy shard gets their memory. Nothing is reserved for a shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Entries of the command table: the metadata and the handler of each command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps

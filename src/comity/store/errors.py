@@ -1,7 +1,5 @@
 """Typed errors of the store."""
 
-from __future__ import annotations
-
 REBUILD_ADVICE = "rebuild this node from the others with `comity rebuild`"
 """The next step for a node with lost or damaged data. See docs/operating/replacing-a-node.md."""
 

@@ -1,7 +1,5 @@
 """Command dispatch inside the state machine: name lookup, arity checks and error handling."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """State machine limits: those that must match on all replicas, and those local to one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 

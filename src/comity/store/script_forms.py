@@ -8,8 +8,6 @@ see `Overlay.settle`. Replicas always run the handlers.
 Each data type has its forms in its module `drafts`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The commands and scripts with which a worker takes a job, according to the flag "takes_work"."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

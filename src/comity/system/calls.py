@@ -3,8 +3,6 @@
 The fallbacks are written for macOS. They are tested on Linux with the calls removed, not on a Mac.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

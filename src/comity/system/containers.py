@@ -1,7 +1,5 @@
 """What differs for a process in a container. This module is imported before all slow ones."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -4,8 +4,6 @@ asyncio does both in one call, so a timeout around it never lets a slow lookup f
 default before it tries its second server, which is longer than a useful connection timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import os

@@ -4,8 +4,6 @@ On Linux, `time.monotonic` stops during suspend. A lease measured with it would 
 machine resumes, although the other nodes have seen it expire.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

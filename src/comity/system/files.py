@@ -7,8 +7,6 @@ A replaced file keeps its owner, because operators run commands as root on the f
 service would fail at its next start if they then belonged to root.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

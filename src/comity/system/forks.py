@@ -9,8 +9,6 @@ Each object with a thread, a lock, a descriptor or a unique ID follows one of tw
   `keep_from_children`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

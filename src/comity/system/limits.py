@@ -4,8 +4,6 @@ A container or a systemd unit sees all of the host's CPUs and memory, but is thr
 of its cgroup (v1 or v2) and of that cgroup's ancestors.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -3,8 +3,6 @@
 The pytest fixtures `comity_store` and `comity_cluster` provide them. Elsewhere, use them as context managers.
 """
 
-from __future__ import annotations
-
 from comity.testing.cluster import Cluster
 from comity.testing.store import Store
 

@@ -1,7 +1,5 @@
 """A cluster of real processes for one test."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Self

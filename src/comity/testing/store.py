@@ -4,8 +4,6 @@ A store is replaced, not cleaned. A list of commands that undo a test would have
 and a test can change the users so that those commands are refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from typing import Self

@@ -12,8 +12,6 @@ A built-in workload is a module in `workloads`, listed in `WORKLOADS`. For a cus
 `Workload` and pass the class to `run`.
 """
 
-from __future__ import annotations
-
 from comity.workbench.driver import run
 from comity.workbench.result import Result
 from comity.workbench.settings import Bounds, Fault, Settings, Unusable

@@ -1,7 +1,5 @@
 """Simulated clients that run a workload's scripts, one request at a time each, and record the history."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Any

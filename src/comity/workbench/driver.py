@@ -1,7 +1,5 @@
 """The I/O driver that connects a `Harness` to real processes, on the real or a virtual clock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The fault schedule of a run. It depends only on the settings, never on the program's behaviour."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from comity.replica import SeededRng

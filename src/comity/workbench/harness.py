@@ -4,8 +4,6 @@ The I/O driver supplies the time and the nodes' output, and drains the nodes' in
 commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

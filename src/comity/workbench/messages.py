@@ -1,7 +1,5 @@
 """Maelstrom's wire protocol: one JSON object per line, with src, dest and body."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

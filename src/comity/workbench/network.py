@@ -4,8 +4,6 @@ Clients have no latency to their nodes, because latency there would hide stale r
 latency as other nodes, but are always reachable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """The SVG plots of a run: latency over time with faults, and a message diagram around one operation."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress

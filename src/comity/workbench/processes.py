@@ -1,7 +1,5 @@
 """Runs a node as a child process. All pipes are non-blocking, so a program cannot stall the workbench."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Sequence

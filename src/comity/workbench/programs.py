@@ -1,7 +1,5 @@
 """Turns a user's program file into the command that starts a node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

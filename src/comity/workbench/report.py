@@ -2,8 +2,6 @@
 output.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape

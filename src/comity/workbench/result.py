@@ -1,7 +1,5 @@
 """The result of a run. A program that never replies violates nothing, but does not pass either."""
 
-from __future__ import annotations
-
 from collections import Counter
 from statistics import median
 from typing import Any

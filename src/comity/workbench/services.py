@@ -2,8 +2,6 @@
 they allow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

@@ -1,7 +1,5 @@
 """The settings of a workbench run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import log
 

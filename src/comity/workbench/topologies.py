@@ -1,7 +1,5 @@
 """The neighbour topologies sent to nodes. They are advisory: the network connects every pair of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import isqrt
 

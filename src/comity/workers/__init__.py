@@ -5,8 +5,6 @@ results are unaffected. joblib does not offer this: one dead process fails every
 backend returns no result until all calls have finished.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

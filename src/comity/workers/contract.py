@@ -1,7 +1,5 @@
 """The interface and errors of a worker backend."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol

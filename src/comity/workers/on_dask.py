@@ -1,7 +1,5 @@
 """The Dask backend. It uses only workers that run exactly the same code as this process."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The local-process and Ray backends."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, Future

@@ -1,7 +1,5 @@
 """python -m tests.attacks.fuzz --port redis|peer|admin|all --minutes 10 --seed N"""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Fuzzer input for the admin port: valid HTTP requests, randomly mutated."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

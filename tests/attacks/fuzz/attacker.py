@@ -1,7 +1,5 @@
 """The attacker threads: one per port, plus a malicious member that has the cluster key."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

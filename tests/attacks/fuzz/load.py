@@ -1,7 +1,5 @@
 """Background writers for a cluster under attack, which track acknowledged writes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Seeded mutations of valid input, at the byte level or in one field of a decoded value."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

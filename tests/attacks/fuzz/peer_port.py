@@ -4,8 +4,6 @@ A "stranger" has no cluster key and never gets past the handshake. A "member" ha
 running node, so its messages reach every protocol.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

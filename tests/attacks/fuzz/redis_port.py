@@ -2,8 +2,6 @@
 mutated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.attacks.fuzz.load import KEYSPACES

@@ -1,7 +1,5 @@
 """One fuzzing run: attack a cluster under load, then check its health and data."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

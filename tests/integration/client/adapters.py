@@ -1,7 +1,5 @@
 """A fault-injecting TCP proxy, and a blocking wrapper that lets the same tests drive the asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import select

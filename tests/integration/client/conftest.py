@@ -1,7 +1,5 @@
 """Fixtures that share a node and a cluster, and run each test with both the sync and the asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`comity.AsyncClient` against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`comity.AsyncClient` finds and probes the nodes on its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """A `ReplicatedObject` in asyncio programs, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import threading

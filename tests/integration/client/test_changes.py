@@ -1,7 +1,5 @@
 """The change feed's iterators and `comity changes`, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """No client call hangs: it meets its deadline, fails over, or is cancelled cleanly."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

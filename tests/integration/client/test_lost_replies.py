@@ -1,7 +1,5 @@
 """A write whose reply is lost is applied exactly once, or raises `UnknownOutcomeError`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The near cache never returns data older than the client's session, and respects its size limits."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Unmodified Redis Sentinel clients fail over when a node dies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`comity.Client`, the cluster-aware redis-py client, against a real cluster."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Fixtures for real etcd, PostgreSQL and PgBouncer servers, and a three-node cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

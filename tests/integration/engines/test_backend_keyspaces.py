@@ -1,7 +1,5 @@
 """Keyspaces in a real etcd and a real PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 import random
 import socket

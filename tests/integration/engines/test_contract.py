@@ -2,8 +2,6 @@
 given`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import secrets

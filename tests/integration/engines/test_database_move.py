@@ -1,7 +1,5 @@
 """A numbered database moves to a real PostgreSQL and back, while its application keeps its URL."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -3,8 +3,6 @@
 The proxy follows etcd's source: `authMaintenanceServer.Status` in 3.6.11, and `costTxn` in 3.6.14.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

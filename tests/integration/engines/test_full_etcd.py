@@ -1,7 +1,5 @@
 """The etcd driver when etcd is out of space."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The PostgreSQL driver with locks, lost connections, a pooler, and a server that cannot write."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import select

@@ -1,7 +1,5 @@
 """Commits wait for the disk, whatever the default of `synchronous_commit` is."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 
 import pytest

@@ -22,8 +22,6 @@ Steps (nodes are numbers; times are milliseconds):
     status 1 | logs? | network? | deadlines?    print state
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Random operations and histories for each data type."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Anomalies that tests inject into register histories."""
 
-from __future__ import annotations
-
 PLANTS: dict[str, list[tuple[int, str, str, int | None, int | None]]] = {
     # Operations as (process, f, key, value, result). Appended to a valid history, they violate the named
     # model.

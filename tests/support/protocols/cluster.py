@@ -4,8 +4,6 @@ Messages are encoded and decoded, and may be lost, duplicated, delayed or reorde
 durable state. Clocks differ between nodes. Each core's invariants are checked after every turn.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -2,8 +2,6 @@
 history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """A randomized session workload for CASPaxos."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.unit.protocols.paxos.fault_run import LIMITS, FaultRun

@@ -1,7 +1,5 @@
 """A randomized fault run of a primary-backup group."""
 
-from __future__ import annotations
-
 from tests.unit.protocols.primary_backup.fault_run import FaultRun
 
 

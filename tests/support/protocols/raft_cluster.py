@@ -5,8 +5,6 @@ both automatically. After every step the cluster checks the core's invariants an
 figure 3 of the Raft paper.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any

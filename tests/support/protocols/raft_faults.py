@@ -1,7 +1,5 @@
 """Randomized fault runs of a Raft group."""
 
-from __future__ import annotations
-
 from tests.support.protocols.cluster import MS
 from tests.support.protocols.raft_cluster import Cluster, Packet
 

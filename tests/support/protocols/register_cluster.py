@@ -1,7 +1,5 @@
 """A test cluster for leaderless protocols, which replicate each key separately."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, TypeVar
 

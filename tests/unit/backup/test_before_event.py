@@ -1,7 +1,5 @@
 """A backup is replayed to the instant before a destructive command, in every shard."""
 
-from __future__ import annotations
-
 import random
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Backups are consistent and keep pace when they, or the members, are far away. All times are virtual."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

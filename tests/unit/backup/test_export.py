@@ -1,7 +1,5 @@
 """Exports of an in-memory cluster: what the RDB file holds, and how exports and a backup share the nodes."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 
 import pytest

@@ -1,7 +1,5 @@
 """An idle backup writes nothing, and is still known to be current."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whatever a target loses, the backup reports only what can be restored, and repairs itself."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A restored node that adopts the replayed tables, compared with a replay in memory."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 from unittest.mock import Mock

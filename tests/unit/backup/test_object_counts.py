@@ -1,7 +1,5 @@
 """The number of objects in a backup target, over long periods on a virtual clock."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

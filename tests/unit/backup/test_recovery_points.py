@@ -1,7 +1,5 @@
 """A recovery point is the cluster's state at one instant, whatever faults occur while it is captured."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Flushes with no write between them are one event, and undoing it restores what they have deleted."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """`restore`, `verify` and `recover` on the backups and disks of an in-memory cluster."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from contextlib import closing

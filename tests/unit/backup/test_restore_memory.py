@@ -1,7 +1,5 @@
 """The memory that a restore holds while it loads the keys into the new node."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A restore that copies stored records, compared with one that executes commands."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Partitioned, deposed or lagging replicas neither block a backup nor contribute stale data to it."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.support.backup_cluster import BackupHarness, image_contents

@@ -1,7 +1,5 @@
 """The change feed's iterator, against a scripted node."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`Client.changes` and `examples/sqlite_mirror.py`, against the nodes of the in-memory cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import runpy

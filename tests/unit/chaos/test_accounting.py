@@ -1,7 +1,5 @@
 """Write accounting reports writes that were lost, duplicated, or applied although rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

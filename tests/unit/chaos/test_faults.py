@@ -1,7 +1,5 @@
 """The nemesis injects, heals and reports faults, in a sequence determined by its seed."""
 
-from __future__ import annotations
-
 import random
 import sys
 import time

@@ -1,7 +1,5 @@
 """Anomaly classification and argument validation of `comity chaos --target`, without servers."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The verdict of a chaos run: any single failed guarantee makes it a violation."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

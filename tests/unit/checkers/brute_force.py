@@ -4,8 +4,6 @@ It shares only the history type with the real checker. A specification is a func
 (next state, result) that models the object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

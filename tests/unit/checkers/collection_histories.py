@@ -1,7 +1,5 @@
 """Generators of large valid histories of sets, queues, stacks and locks, recorded from real objects."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Generator of small random histories with ok, fail and info outcomes, and sometimes wrong results."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

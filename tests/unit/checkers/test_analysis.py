@@ -1,7 +1,5 @@
 """Checking a history against all applicable models, through `analyse`, the CLI and the HTML report."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import redirect_stderr, redirect_stdout

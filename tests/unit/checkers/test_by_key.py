@@ -1,7 +1,5 @@
 """Checking a history key by key on disk gives the same verdicts and explanations as checking in memory."""
 
-from __future__ import annotations
-
 import json
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Each data type agrees with a brute-force search over a reference model, on small random histories."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The content of the HTML report, and the limits that keep it small for large histories."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading Jepsen, Knossos, Porcupine and Elle histories, and reporting where a file is malformed."""
 
-from __future__ import annotations
-
 import gzip
 from contextlib import suppress
 from pathlib import Path

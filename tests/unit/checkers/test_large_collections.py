@@ -1,7 +1,5 @@
 """Large histories of sets, queues, stacks and locks: valid ones pass, and one injected error is located."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

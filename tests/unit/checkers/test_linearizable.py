@@ -1,7 +1,5 @@
 """Linearizability checker: example histories, explanations, resource limits and custom data types."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Differential tests of the linearizability checker against brute force, on small random histories."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The consistency model reference gives a definition, a formula and a source for every model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """SVG diagrams of histories: layout, numbering of the linearization and highlighting of violations."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

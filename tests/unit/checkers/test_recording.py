@@ -1,7 +1,5 @@
 """Recording histories from threads, tasks and wrapped clients; the pytest plugin; the examples."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import threading

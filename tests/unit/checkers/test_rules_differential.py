@@ -1,7 +1,5 @@
 """Differential tests of the rule-based checkers for collections and locks against brute force."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

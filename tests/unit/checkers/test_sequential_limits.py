@@ -1,7 +1,5 @@
 """The sequential consistency search respects its limits with thousands of operations of unknown outcome."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Keys and models share one budget, and an expensive check must not starve the cheap ones."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

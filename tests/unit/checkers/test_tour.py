@@ -1,7 +1,5 @@
 """The anomaly tour in the docs: its verdicts match the checkers, and its generated files are current."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """The zone algorithm for registers with unique values: it checks prefixes and finds orders without search."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

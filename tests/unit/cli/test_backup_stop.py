@@ -1,7 +1,5 @@
 """`comity backup stop` fails if writes are missing, and waits for a backup process on the same host."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

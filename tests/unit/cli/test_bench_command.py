@@ -1,7 +1,5 @@
 """`comity bench` against a fake server."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The output and the cursor file of `comity changes`."""
 
-from __future__ import annotations
-
 import json
 import os
 

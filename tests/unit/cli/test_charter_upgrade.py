@@ -1,7 +1,5 @@
 """`comity charter upgrade` signs a newer format only if the replicas can run it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

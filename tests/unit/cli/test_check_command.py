@@ -1,7 +1,5 @@
 """The output and exit codes of `comity check`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Exit codes distinguish a violated guarantee from other failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.chaos import exit_codes

@@ -1,7 +1,5 @@
 """The output and exit codes of `comity explain` and `comity keyspace` without a cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The output and diagrams of `comity lab` match its documentation, and errors take one line."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands find the cluster of `comity up` through its data directory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

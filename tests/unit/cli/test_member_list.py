@@ -1,7 +1,5 @@
 """`comity member list`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Option names are consistent across commands, and removed names are refused."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Progress reporting for long runs, and the final outcome of every seed."""
 
-from __future__ import annotations
-
 from io import StringIO
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """`comity scrub` and the scrub's line in `status` and `doctor`, against scripted nodes on a virtual clock."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The output of `comity shards`, and the prompt of `comity keyspace drop`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

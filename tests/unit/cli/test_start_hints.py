@@ -1,7 +1,5 @@
 """The hints for starting a node that `comity member add`, `restore` and `certs issue` print."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

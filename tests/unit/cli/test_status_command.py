@@ -1,7 +1,5 @@
 """The output of `comity status`, which must fit 80 columns in every node state."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The refusals of `comity upgrade hold` and `finalize`."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.cli import upgrade

@@ -1,7 +1,5 @@
 """The --wait options and the reports of a cancelled change, against a cluster in memory."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

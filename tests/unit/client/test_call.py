@@ -1,7 +1,5 @@
 """The client repeats a command only if the error shows that this is safe."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

@@ -1,7 +1,5 @@
 """The verifying client hides the work budget of a block from its caller."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.byzantine_cluster import CLIENT, ByzantineCluster

@@ -1,7 +1,5 @@
 """Dotted version vectors, compared with a reference that stores each version's full causal history."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

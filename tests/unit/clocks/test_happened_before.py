@@ -1,7 +1,5 @@
 """Each logical clock, compared with the happened-before relation of random executions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Gray failure detection: slow disks and one-way links."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

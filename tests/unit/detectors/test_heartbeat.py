@@ -1,7 +1,5 @@
 """The fixed-timeout heartbeat detector, and the behaviour that it shares with the phi detector."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

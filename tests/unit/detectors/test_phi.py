@@ -1,7 +1,5 @@
 """The phi accrual failure detector: interval estimation, numerical accuracy and timeouts."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """Property tests of the failure detectors: convergence, bounds, encoding and robustness to any message."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

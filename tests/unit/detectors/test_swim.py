@@ -1,7 +1,5 @@
 """SWIM rule by rule (Das, Gupta & Motivala 2002), with Lifeguard (Dadgar, Phillips & Currey 2018)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

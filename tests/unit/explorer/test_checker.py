@@ -1,7 +1,5 @@
 """The explorer's incremental safety monitor, compared with the history checker."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

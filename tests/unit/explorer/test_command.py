@@ -1,7 +1,5 @@
 """`comity explore` on built-in models, model files and real protocol implementations."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """States that a protocol could distinguish have different fingerprints."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from functools import partial
 from types import SimpleNamespace

@@ -5,8 +5,6 @@ client is a node that writes once and then reads from the next server. The histo
 operation records how many operations the other clients had finished when it began.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

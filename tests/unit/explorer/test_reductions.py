@@ -1,7 +1,5 @@
 """The search and its reductions, compared with an independent breadth-first search on random protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any

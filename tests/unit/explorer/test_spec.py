@@ -1,7 +1,5 @@
 """Reachability, deadlock and ordered links, compared with a search that has no reductions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product

@@ -1,7 +1,5 @@
 """A slow reference parser for RESP requests that follows Redis's rules. It is not incremental."""
 
-from __future__ import annotations
-
 import re
 
 LINE_BYTES = 65536

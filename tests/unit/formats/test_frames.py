@@ -1,7 +1,5 @@
 """Peer frames: golden bytes, arbitrary chunking, corruption and limits."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import struct

@@ -1,7 +1,5 @@
 """The peer handshake: golden bytes, invalid first frames and the inputs of the HMAC proof."""
 
-from __future__ import annotations
-
 import hmac
 from typing import Any
 

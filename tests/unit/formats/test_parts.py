@@ -1,7 +1,5 @@
 """Reassembly of a message from its parts."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

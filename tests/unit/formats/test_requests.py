@@ -1,7 +1,5 @@
 """The RESP request parser: golden inputs, comparison with a reference parser, chunking and limits."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import tracemalloc

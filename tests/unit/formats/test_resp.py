@@ -1,7 +1,5 @@
 """RESP2 and RESP3 reply encoding: golden bytes, and round trips through hiredis."""
 
-from __future__ import annotations
-
 import math
 
 import hiredis

@@ -1,7 +1,5 @@
 """Snapshot chunk encoding: golden bytes and corruption."""
 
-from __future__ import annotations
-
 import pytest
 from crc32c import crc32c
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The WAL format: golden bytes, and distinguishing a torn final write from corruption."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

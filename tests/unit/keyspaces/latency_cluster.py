@@ -3,8 +3,6 @@
 A request's latency is therefore proportional to the number of sequential messages that it needs.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from typing import Any

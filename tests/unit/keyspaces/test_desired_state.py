@@ -1,7 +1,5 @@
 """Desired keyspace state: the keyspace limit and aborted migrations."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Keyspace explanations are complete, fit a terminal, and agree between text and JSON."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

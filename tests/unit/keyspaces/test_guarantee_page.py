@@ -1,7 +1,5 @@
 """The manual's tables of guarantees match the protocols, and the pages and tests that they name exist."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from pathlib import Path

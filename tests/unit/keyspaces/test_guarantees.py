@@ -1,7 +1,5 @@
 """Each protocol's declared guarantees are complete, self-consistent and match its quorum arithmetic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

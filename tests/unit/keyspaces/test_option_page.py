@@ -1,7 +1,5 @@
 """The reference of the modes' options matches the protocols."""
 
-from __future__ import annotations
-
 import msgspec
 from tools.docs import mode_options
 

@@ -1,7 +1,5 @@
 """Splitting a key range across the shards of a range-partitioned keyspace."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Documented round-trip counts match those measured on the cores in virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

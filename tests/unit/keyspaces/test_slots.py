@@ -1,7 +1,5 @@
 """The slot map given to Redis Cluster clients, under different sets of live nodes."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

@@ -1,7 +1,5 @@
 """Leaderless cores accept exactly the consistency levels that their guarantees list."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Failure detectors in virtual time: detection time, false positives and message cost."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

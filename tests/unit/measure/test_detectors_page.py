@@ -1,7 +1,5 @@
 """The documentation page on failure detectors matches the measurements."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Uncached records come from a slow disk on other threads, and the replies are those of a fast disk."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

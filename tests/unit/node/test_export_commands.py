@@ -1,7 +1,5 @@
 """SAVE, BGSAVE, SYNC and their relatives, with a stand-in for the export process."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The output shown in docs/learning/replication-modes-tutorial.md matches a real cluster's replies."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Graceful shutdown takes bounded time, drains clients, and does not busy-loop."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, TextClient, started
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode

@@ -3,8 +3,6 @@
 Clients of every node send generated commands before and during a fault, each on a connection of its own.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The event log: levels, formats and rate limiting."""
 
-from __future__ import annotations
-
 import io
 import json
 

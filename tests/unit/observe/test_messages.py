@@ -1,7 +1,5 @@
 """Every log event has a plain message, and planned changes are not logged as warnings."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

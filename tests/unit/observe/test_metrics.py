@@ -1,7 +1,5 @@
 """The series that a node exports, as the Prometheus rules and Grafana queries need them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

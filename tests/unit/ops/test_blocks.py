@@ -1,7 +1,5 @@
 """Small values travel in blocks where the destination allows it, with the result that single writes have."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The bulk writer against an in-memory cluster: equality, atomic replacement, and nodes that stop."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import closing, nullcontext
 from functools import partial

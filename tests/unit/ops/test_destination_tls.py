@@ -1,7 +1,5 @@
 """A destination's certificate must name its host, unless it is that of a comity node."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """`comity doctor` finds problems and suggests remedies."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """`comity doctor` and `comity deploy install` claim no more than the place of the master key allows."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

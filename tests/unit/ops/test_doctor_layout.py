@@ -1,7 +1,5 @@
 """`comity doctor` points out shards and replicas that only cost, and its remedies work."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from copy import deepcopy

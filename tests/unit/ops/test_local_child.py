@@ -1,7 +1,5 @@
 """A node run as a child process of `comity up`: readiness, exit reason and restart backoff."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Classification of redis-py exceptions as definite failures or indeterminate outcomes."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import threading

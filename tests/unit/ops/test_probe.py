@@ -1,7 +1,5 @@
 """`comity probe` detects consistency violations and saves the history for `comity check`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

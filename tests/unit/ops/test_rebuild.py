@@ -1,7 +1,5 @@
 """When `comity rebuild` may remove a node, and what happens to the node's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

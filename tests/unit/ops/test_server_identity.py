@@ -1,7 +1,5 @@
 """No tool sends its login to a server of another authority, or to one whose certificate is revoked."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The rule for a settled cluster, on edited statuses and on clusters in memory."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """What a restore in place covers, and what it tells the operator."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Every parser of HOST:PORT reads IPv6 alike."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

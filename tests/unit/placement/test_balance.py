@@ -1,7 +1,5 @@
 """Replica placement across failure domains, and rebalancing by load."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Joining two session tokens gives a token that covers both, for every leaderless protocol."""
 
-from __future__ import annotations
-
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.gossip.vectors import decode_token, encode_token
 from comity.protocols.paxos.core import PaxosCore

@@ -1,7 +1,5 @@
 """The randomized fault runs of all protocols are deterministic and catch each mutant."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

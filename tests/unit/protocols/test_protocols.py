@@ -1,7 +1,5 @@
 """Behaviour common to all protocols: discovery, option validation and message decoding."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

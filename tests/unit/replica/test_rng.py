@@ -1,7 +1,5 @@
 """Seeded, labelled random number generators."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

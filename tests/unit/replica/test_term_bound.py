@@ -1,7 +1,5 @@
 """The upper bound on terms and other increasing counters accepted from a peer."""
 
-from __future__ import annotations
-
 from comity.replica.term_bound import ALWAYS_PLAUSIBLE_STEP, MIN_PLAUSIBLE_WALL_MS, within_reach
 
 NOW_MS = 1_767_225_600_000

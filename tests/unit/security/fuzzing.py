@@ -1,7 +1,5 @@
 """Fast in-process fuzzers for the Redis, peer and admin ports, without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Once ACL DELUSER is acknowledged, no node serves that user, even under partitions and restarts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Attacks on authentication."""
 
-from __future__ import annotations
-
 import argon2
 import msgspec
 import pytest

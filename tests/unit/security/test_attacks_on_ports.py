@@ -1,7 +1,5 @@
 """Attacks on the ports of a TLS node."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Attacks on stored data and the audit log, and unsafe configurations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Attempts to bypass ACL permissions."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.acl_cluster import AclCluster
 

@@ -1,7 +1,5 @@
 """Logins by certificate and at the admin port: their audit records, and `comity certs revoke`."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 

@@ -1,7 +1,5 @@
 """Permissions apply to a command as the client sent it, whatever the client says about itself."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tokens, certificates, streams and waiting commands end when their user loses the right to them."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.acl_cluster import APP, AclCluster
 

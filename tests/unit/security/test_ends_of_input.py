@@ -1,7 +1,5 @@
 """Generated pipelines run and are answered alike with and without TLS, however the client ends its input."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

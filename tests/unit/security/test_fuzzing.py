@@ -1,7 +1,5 @@
 """No fuzzed input crashes a node or makes it exceed its buffer limits."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ProcessPoolExecutor
 

@@ -1,7 +1,5 @@
 """Transactions, scripts and logins during which the ACL lease expires, or a permission is revoked."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.acl_cluster import AclCluster
 from tests.support.memory_client import OK, Client

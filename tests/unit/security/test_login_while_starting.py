@@ -1,7 +1,5 @@
 """A node that may not know all users yet does not tell a client that its password is wrong."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.acl_cluster import AclCluster
 

@@ -3,8 +3,6 @@
 The commands come from the command table and their arguments from their syntax, so new ones are covered.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

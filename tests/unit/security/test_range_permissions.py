@@ -1,7 +1,5 @@
 """COMITY.RANGE is allowed only where every key that it could list is within a user's patterns."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st

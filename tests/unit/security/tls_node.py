@@ -1,7 +1,5 @@
 """A TLS node with real ports, running in a thread of the test process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

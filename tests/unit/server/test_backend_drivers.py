@@ -1,7 +1,5 @@
 """Loading the driver of an external backend."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Certificates hold any cluster, user or host name in a form that strict parsers accept."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Output buffer limits for clients that read slowly or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Server settings: precedence, units and validation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The asyncio I/O driver around a fake node: turns, disk errors and timers."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Commands that replace files keep their owner and mode, and a key service that is down stops no restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

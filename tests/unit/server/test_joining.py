@@ -1,7 +1,5 @@
 """The cluster key that a node starts with, and the advice for a wrong data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

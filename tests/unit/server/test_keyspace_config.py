@@ -1,7 +1,5 @@
 """Keyspaces configured by flags, environment variables and TOML tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Listeners respect the file descriptor budget, and back off when descriptors run out."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import resource

@@ -1,7 +1,5 @@
 """A long-running process frees cyclic garbage, and is not paused while its memory does not grow."""
 
-from __future__ import annotations
-
 import gc
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Alert delivery by webhook and by mail."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

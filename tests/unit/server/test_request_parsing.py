@@ -1,7 +1,5 @@
 """Parsing of host:port addresses and of membership requests to the admin port."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Connections are made although the DNS lookup outlasts the dial timeout, and errors have a text."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

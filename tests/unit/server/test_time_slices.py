@@ -1,7 +1,5 @@
 """Long tasks share the processor and their memory, whatever their number."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

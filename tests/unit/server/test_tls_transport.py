@@ -3,8 +3,6 @@
 The other end is the standard library's blocking socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

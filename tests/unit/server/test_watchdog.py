@@ -1,7 +1,5 @@
 """How the watchdog measures the time for which a worker has been waiting."""
 
-from __future__ import annotations
-
 import random
 import sys
 from concurrent import futures

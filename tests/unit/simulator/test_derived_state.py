@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from comity.simulator.state_checks.derived_state import find_stale_state

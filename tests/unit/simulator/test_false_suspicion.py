@@ -1,7 +1,5 @@
 """Views follow the metadata group's false failure suspicions and recover when the suspicions end."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

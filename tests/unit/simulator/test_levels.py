@@ -1,7 +1,5 @@
 """Weaker consistency levels are checked per keyspace, because each keyspace has its own log."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.simulator.errors import ViolationFound

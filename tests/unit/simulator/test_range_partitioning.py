@@ -1,7 +1,5 @@
 """The ordered key index of range-partitioned keyspaces, under crashes and migrations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Scenario options of the simulator: fault selection, topologies and schedule files."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

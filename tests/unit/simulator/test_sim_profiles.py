@@ -1,7 +1,5 @@
 """Simulation profiles: defaults derived from the protocol, overridden by its `sim_profiles.py`."""
 
-from __future__ import annotations
-
 from comity.protocols import load
 from comity.replica.sim_profiles import OVERWRITES, UPDATES, SimProfile
 from comity.simulator.sim_profiles import TRIALS, VARIANTS, with_defaults

@@ -1,7 +1,5 @@
 """After a coordinator crash, classic two-phase commit blocks participants; comity's variant does not."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

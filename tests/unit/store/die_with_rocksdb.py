@@ -5,8 +5,6 @@
 If the state matched a reference replica throughout, it prints the durable index and exits with status 9.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

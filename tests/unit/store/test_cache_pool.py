@@ -1,7 +1,5 @@
 """The pool may evict a key in the middle of a command, which must not change what the command does."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

@@ -1,7 +1,5 @@
 """Limits on what a short command on a collection may produce are deterministic and lose no data."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

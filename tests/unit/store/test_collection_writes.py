@@ -1,7 +1,5 @@
 """Writes to collections leave the same state whenever a replica flushes, and fail one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from comity.store import execution

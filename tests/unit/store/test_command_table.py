@@ -1,7 +1,5 @@
 """The command table and its users: COMMAND, the argument syntax and the generated reference."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Replies that a format corrects. An older log entry must still do what it did."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.replies import parse_reply
 from tests.support.state_machines import START_MS, Log, Replica, words

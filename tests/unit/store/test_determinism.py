@@ -1,7 +1,5 @@
 """The same log gives the same bytes in another process with another PYTHONHASHSEED."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An excerpt describes the whole value exactly, however the value was stored."""
 
-from __future__ import annotations
-
 import msgspec
 from tests.support.state_machines import Log, Replica
 

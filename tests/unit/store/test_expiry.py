@@ -1,7 +1,5 @@
 """Key expiry follows the timestamps in the log, and expired keys are reclaimed in a deterministic order."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

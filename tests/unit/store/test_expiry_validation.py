@@ -1,7 +1,5 @@
 """How one replica validates reads of data that has expired, but is not reclaimed."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The fast path of `redis.call` gives the same replies, replicated state and read set as the general path."""
 
-from __future__ import annotations
-
 import gc
 import random
 import struct

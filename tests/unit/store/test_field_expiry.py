@@ -1,7 +1,5 @@
 """Hash field expiry follows log time, is irreversible, and deletes a hash with its last field."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

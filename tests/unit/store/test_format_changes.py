@@ -1,7 +1,5 @@
 """Speculative runs whose writes are committed in a log entry of another format."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words

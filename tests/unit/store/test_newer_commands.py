@@ -1,7 +1,5 @@
 """Commands and options from Valkey 9 and Redis 8: their replies, their format version, and other modes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply

@@ -5,8 +5,6 @@ them. Never change one: a replica that replays the log late would differ from th
 a commit did not know has only its error code here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

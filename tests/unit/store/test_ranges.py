@@ -1,7 +1,5 @@
 """COMITY.RANGE: listing a group's keys in lexicographic order, including unflushed changes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """SCAN, KEYS and RANDOMKEY over both flushed and unflushed keys."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

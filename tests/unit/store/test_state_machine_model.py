@@ -4,8 +4,6 @@ The `quiet` replica never flushes. The `busy` one flushes, syncs, crashes, resta
 snapshot at random points. A dict serves as the reference model.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

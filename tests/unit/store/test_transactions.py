@@ -1,7 +1,5 @@
 """EXEC in the log, and WATCH."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.state_machines import Log, Replica, words

@@ -1,7 +1,5 @@
 """CPU counts and cache sizes follow the limits of the process's cgroup."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The fallbacks for system calls that macOS lacks."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """How `benchmarks.cliffs` judges its rounds."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

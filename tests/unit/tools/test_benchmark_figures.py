@@ -1,7 +1,5 @@
 """How the benchmarks process their measurements: units, ratios, targets and the chart."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

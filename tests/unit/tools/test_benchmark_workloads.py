@@ -1,7 +1,5 @@
 """What the benchmarks run: the choice of rows and systems, the order of turns, YCSB's keys and the report."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from functools import partial

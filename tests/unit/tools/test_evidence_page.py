@@ -1,7 +1,5 @@
 """The test evidence page matches its recorded results and covers every simulation profile."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 from pathlib import Path

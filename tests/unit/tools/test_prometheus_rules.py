@@ -1,7 +1,5 @@
 """The Prometheus rules and Grafana queries, evaluated by promtool on nodes that are scraped in turn."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The reference pages list every setting, option and metric."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

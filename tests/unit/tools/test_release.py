@@ -1,7 +1,5 @@
 """The release script, run in a temporary repository with a stub Makefile."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

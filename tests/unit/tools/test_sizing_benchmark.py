@@ -1,7 +1,5 @@
 """The sizing benchmark reports each missed goal, and never reports an incomplete run as a success."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The workbench's simulated network: delays, losses, partitions, topologies and built-in services."""
 
-from __future__ import annotations
-
 from statistics import mean
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each workload accepts a correct store and rejects a faulty one, and its checker names the anomaly."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """CLI commands running on an existing Dask scheduler."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

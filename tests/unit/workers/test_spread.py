@@ -1,7 +1,5 @@
 """Parallel task execution keeps completed results when workers die or disappear."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -5,8 +5,6 @@ follow its outcome. That interface cannot leave a prepared transaction without r
 failure, the connection is therefore invalidated, and a new one finishes the transaction by its ID.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress

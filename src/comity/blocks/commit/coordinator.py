@@ -2,8 +2,6 @@
 
 # ruff: noqa: BLE001, SLF001 - a participant may raise anything, and a log's methods are private to this package
 
-from __future__ import annotations
-
 import inspect
 import logging
 import secrets

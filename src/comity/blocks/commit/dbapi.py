@@ -1,7 +1,5 @@
 """Participants for connections with the two-phase commit extension of the DB-API (PEP 249)."""
 
-from __future__ import annotations
-
 import inspect
 import secrets
 import threading

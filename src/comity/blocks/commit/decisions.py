@@ -9,8 +9,6 @@ A record of each abort would do the same, but could never be deleted: no one kno
 will wake up.
 """
 
-from __future__ import annotations
-
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

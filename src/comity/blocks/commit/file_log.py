@@ -8,8 +8,6 @@ can tear only the last one, on which no one has acted.
 The epoch is not stored, because the coordinators that it stops end with the process that owns the file.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """What two-phase commit needs from PostgreSQL beyond PEP 249, for connections of psycopg and psycopg2."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The checks of timeouts and callbacks that locks, elections and groups share."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

@@ -3,8 +3,6 @@
 Losing an entry costs only another check, so threads and forks need no mutex.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Hashable
 

@@ -6,8 +6,6 @@ this member's lease is over, and a slow callback holds up neither the view nor t
 
 # ruff: noqa: SLF001 - a group drives the coroutines of its membership
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Locks: leases that also check their arguments and their keyspace, and that a forked child does not hold."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -4,8 +4,6 @@ A member's field is a lease, and the member keeps it as a candidate keeps the le
 return after a loss follow the rules of `Lease` and `Election`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 During `run_async` they are ordinary tasks or threads of the process that has started them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

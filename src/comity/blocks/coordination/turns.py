@@ -1,7 +1,5 @@
 """The queue of the threads or tasks that share one lock object. Only the first may use the object."""
 
-from __future__ import annotations
-
 import threading
 
 from comity.client.runtimes import Flag

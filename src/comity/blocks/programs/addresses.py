@@ -7,8 +7,6 @@ serial number. So does a thread's ID. Libraries build the names of queues from t
 Giving the names `set` and `id` other values would be simpler, but would break `isinstance` and annotations.
 """
 
-from __future__ import annotations
-
 import builtins
 import itertools
 import threading

@@ -5,8 +5,6 @@ and an outer one returns only after the inner ones. So a call can keep the tasks
 from running inside it, which to them is a stall.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A callback, and the part of the event loop that its processes share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextvars import Context

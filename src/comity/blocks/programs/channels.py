@@ -3,8 +3,6 @@
 The two take turns, and each reads a message before it writes one. So neither runs while the other does.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pickle

@@ -3,8 +3,6 @@
 So it pauses and dies with that life, as the processes of one container do. `forked.py` is the other side.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Its errors and default times are those of Linux; see tcp(7).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """What a process runs if it is started by name: "package.module:function", a module, or a command line."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """`os.fork`, and the calls with which a process waits for its children and signals its relatives."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

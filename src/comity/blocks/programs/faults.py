@@ -6,8 +6,6 @@ a kill ends the pause that would have outlasted a lease.
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

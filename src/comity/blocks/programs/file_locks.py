@@ -1,7 +1,5 @@
 """The holders of SQLite's locks. As on a real system, a lock ends with its thread or process."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Callable

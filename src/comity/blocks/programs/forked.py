@@ -4,8 +4,6 @@ It keeps its own loop, so it may use threads, tasks and signals. Its sockets, it
 are requests to the parent.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

@@ -4,8 +4,6 @@ SQLite counts the locks on a file for a whole real process. In a child, those of
 never be released, and it would rely on locks that the operating system has not given to it.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

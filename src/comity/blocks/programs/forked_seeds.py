@@ -4,8 +4,6 @@ A child asks for a rerun if it cannot continue where it is: alone, before it cha
 use, or in the parent, for a skip or a breakpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

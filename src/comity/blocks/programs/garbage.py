@@ -1,7 +1,5 @@
 """Lets the garbage collector run finalizers only at moments that the seed decides."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

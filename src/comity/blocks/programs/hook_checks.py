@@ -1,7 +1,5 @@
 """Tries the hooks before a run, so that an unknown Python is refused instead of giving a wrong verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import threading

@@ -1,7 +1,5 @@
 """The names and IP addresses of nodes and processes, and the lookups that find them."""
 
-from __future__ import annotations
-
 import _socket
 import socket
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A module that starts its thread on first use does not start it again, in a resta
 Nothing can reset a module from outside, so a run fails in which the same function does without it.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -1,7 +1,5 @@
 """One life of a simulated process, from its start to its end, and what belongs to it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -4,8 +4,6 @@ Only one process runs at a time, so `sys.modules` and a few other globals are ex
 callbacks and turns. Its imports run inside the simulation. Shared packages are lent by the test's table.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import gc

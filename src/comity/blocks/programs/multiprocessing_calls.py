@@ -1,7 +1,5 @@
 """Adapts `multiprocessing`: its unread errors fail the run, and only its start method "fork" is allowed."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable

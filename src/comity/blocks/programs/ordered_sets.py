@@ -1,7 +1,5 @@
 """A set whose order follows neither addresses nor the hashes of strings, which differ between runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

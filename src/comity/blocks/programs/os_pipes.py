@@ -1,7 +1,5 @@
 """Pipes, semaphores and memory that a parent shares with its children: real, but waiting in virtual time."""
 
-from __future__ import annotations
-
 import _multiprocessing  # type: ignore[import-not-found]
 import fcntl
 import os

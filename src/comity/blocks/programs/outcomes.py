@@ -1,7 +1,5 @@
 """What one run of a test has shown, and how two runs are compared."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Collects what one run of a test logs and prints, each line with its process and virtual time."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import deque

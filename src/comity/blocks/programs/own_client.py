@@ -1,7 +1,5 @@
 """Keeps the real process out of comity's own client and locks, when they run in a simulated one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

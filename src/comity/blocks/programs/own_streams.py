@@ -1,7 +1,5 @@
 """The standard streams of a process that is started by name."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 

@@ -1,7 +1,5 @@
 """Runs a plain `def` test on a simulated thread of the process `main`, where its waits block."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import inspect

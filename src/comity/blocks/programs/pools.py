@@ -4,8 +4,6 @@ Otherwise a module's pool would run the jobs of one process on the threads of an
 kill does not reach, and would count on threads that have ended with an earlier run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Which socket has which port, and what answers a new connection there: a listening socket, or a node."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 from typing import NamedTuple, Protocol

@@ -6,8 +6,6 @@ and a fault at a random instant would nearly always find its process asleep.
 Both prefer calls whose stack has been seen seldom. Otherwise heartbeats and polls would get most of them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import traceback

@@ -4,8 +4,6 @@ Such imports run outside the simulation, so a seed is the same with or without t
 stay out, and so does a library that cannot load without them or without the test's setup, as Django's apps.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import random

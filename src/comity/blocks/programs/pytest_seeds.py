@@ -1,7 +1,5 @@
 """Runs a test of pytest for each seed, and decides from its fixtures how far the seeds can be kept apart."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -4,8 +4,6 @@ That is on a thread from before the run, in a module that the test imports durin
 outside a run. The guards stay for good, because a client can outlive its run. They act while a cluster lives.
 """
 
-from __future__ import annotations
-
 import _socket
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Gives pytest's `caplog` the records of the processes that have their own `logging`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The sockets of a forked child. They stay in the parent, which has the network and makes the calls."""
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable
 from functools import partial

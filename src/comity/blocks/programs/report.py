@@ -1,7 +1,5 @@
 """The lines of a failure's report: faults, commands without their passwords, and the log."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import defaultdict

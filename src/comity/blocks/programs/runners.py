@@ -1,7 +1,5 @@
 """`asyncio.run` on a simulated thread, as inside `uvicorn.run`. Its coroutine runs on the shared loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context

@@ -1,7 +1,5 @@
 """Keeps seeds from meeting in files: a folder for each run, and a watch for writes outside it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -4,8 +4,6 @@ Such a change is lost with the fork. The snapshot covers all that the test's var
 except the variables of libraries and the caches of functions, which a fork is meant to drop.
 """
 
-from __future__ import annotations
-
 import array
 import gc
 import io

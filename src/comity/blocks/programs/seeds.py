@@ -6,8 +6,6 @@ injected faults. Whatever the test changes outside its cluster, it changes each 
 
 # ruff: noqa: SLF001
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Generator, Iterable, Sequence

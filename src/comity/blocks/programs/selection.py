@@ -1,7 +1,5 @@
 """Which of a seed's injected faults take effect. Shrinking leaves some out."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Collection, Sequence

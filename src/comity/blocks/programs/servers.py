@@ -1,7 +1,5 @@
 """A port on which a simulated process listens."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

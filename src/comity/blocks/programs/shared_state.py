@@ -4,8 +4,6 @@ That is so if two lives change it, or if one does and another runs the same func
 Tests' modules collect results, and libraries fill caches, so neither is watched.
 """
 
-from __future__ import annotations
-
 import gc
 import operator
 import sys

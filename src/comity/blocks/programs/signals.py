@@ -1,7 +1,5 @@
 """The signal handlers, the mask and the alarm of one process."""
 
-from __future__ import annotations
-
 import errno
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The event loop's calls for bare sockets: `add_reader`, `add_writer` and the `sock_` methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar

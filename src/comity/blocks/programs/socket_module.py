@@ -1,7 +1,5 @@
 """Makes the `socket` module create simulated sockets."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

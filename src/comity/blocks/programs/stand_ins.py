@@ -1,7 +1,5 @@
 """Carries an exception out of a fork. Pickling would fail for many, and import modules for others."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each life imports its modules anew, and they last until the run ends. So a proce
 a long outage is restarted ever more slowly, and at once when the outage ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.simulator.runtime.cluster import Cluster

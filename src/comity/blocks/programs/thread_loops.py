@@ -1,7 +1,5 @@
 """The event loop that a thread creates and runs by hand, as arq's does. The shared loop does its work."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

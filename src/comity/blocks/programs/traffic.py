@@ -3,8 +3,6 @@
 It understands the Redis protocol and the first lines of HTTP/1. Other bytes may be secret, and are left out.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import defaultdict, deque

@@ -4,8 +4,6 @@ Python cannot set SQLite's busy handler. So each call runs without a timeout, an
 sleep wherever SQLite would have called that handler. Connections stay the real objects, also older ones.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import threading

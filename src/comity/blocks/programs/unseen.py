@@ -3,8 +3,6 @@
 Two are excused: one that the run's cleanup provokes, and one whose reader an injected fault may have killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps a failed assertion, or the error of a job, from vanishing in a future that is never read."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

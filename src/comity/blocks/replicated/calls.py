@@ -1,7 +1,5 @@
 """A call on its way from the caller to a copy, and the ways in which it can fail."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError

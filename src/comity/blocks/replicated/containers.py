@@ -4,8 +4,6 @@ The order of a set differs between processes, and after a snapshot. So the calle
 iterate over into a plain container, and a replicated set yields its members in an order of its own.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet

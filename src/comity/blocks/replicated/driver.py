@@ -1,7 +1,5 @@
 """What the drivers on threads and on asyncio share: the identity of a copy, and waiting for its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """`Encoding`, which replicates a type as a value of simpler types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Even `isinstance`, `vars` and hashing a class can call the user's hooks. Diction
 are read, because another thread may be changing them.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import gc

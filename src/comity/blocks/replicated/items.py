@@ -6,8 +6,6 @@ logged with its path, and applied to the fetched copy too. An object of a user's
 its methods, so there the change is refused, unless the origin is no part of the state.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 import weakref

@@ -4,8 +4,6 @@ It only saves work. Whenever it cannot confirm that a log is unchanged, it wakes
 itself. A blocking XREAD was rejected: it needs another ACL permission, and a connection for each shard.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

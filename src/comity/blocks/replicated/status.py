@@ -1,7 +1,5 @@
 """What a copy of a replicated object reports about itself."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

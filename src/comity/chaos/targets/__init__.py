@@ -5,8 +5,6 @@ imports its client library lazily. `scenario` has the clients shared by all targ
 classifies what they observed.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

@@ -4,8 +4,6 @@ Only the workload's write-once keys (`ledger:N`) are examined, because on them a
 stale read without a search. Other keys are ignored, so every count is a lower bound.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

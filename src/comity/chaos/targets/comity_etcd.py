@@ -3,8 +3,6 @@
 Each front has an address of its own, so it can be cut off from the nodes, or keep its link to a node that is.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import random
 import sys

@@ -1,7 +1,5 @@
 """The etcd target, with default settings: fsync enabled and standard timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import http.client

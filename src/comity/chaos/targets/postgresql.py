@@ -8,8 +8,6 @@ because a superuser can run programs. The superuser can connect only through a s
 directory (see `sql`).
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import pwd

@@ -4,8 +4,6 @@ Every second client only reads, because writers block while a system waits for i
 that time are the most revealing. Nothing is retried, and every error is recorded as an unknown outcome.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

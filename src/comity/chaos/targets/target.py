@@ -1,7 +1,5 @@
 """The interface for starting another system's cluster, injecting faults and connecting clients."""
 
-from __future__ import annotations
-
 import abc
 import random
 import shutil

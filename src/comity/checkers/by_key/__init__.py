@@ -9,8 +9,6 @@ supported, because grouping their keys soon yields one group. The operations of 
 that never complete, must fit in memory.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

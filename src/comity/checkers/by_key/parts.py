@@ -1,7 +1,5 @@
 """The worker task of an out-of-core check: a subset of the keys goes in, a small summary comes out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Spills operations to a file, hash-partitioned so that all operations on one key share a bucket."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import tempfile

@@ -3,8 +3,6 @@
 `DATA_TYPES` constructs one by name. Constructor options cover the points on which history sources differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

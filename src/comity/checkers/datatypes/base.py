@@ -21,8 +21,6 @@ States and results are compared with == and must be hashable and immutable. A no
 frozenset of its possible states as its state.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 from collections.abc import Callable, Hashable, Sequence

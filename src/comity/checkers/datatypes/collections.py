@@ -1,7 +1,5 @@
 """Sequential specifications of sets, queues, stacks and lists."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ The state is the key's string value, or None if the key is absent. Redis stores 
 text, so lengths are measured in UTF-8 bytes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -11,8 +11,6 @@ Operation names come in two styles, distinguished by case:
   watched key changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any
 

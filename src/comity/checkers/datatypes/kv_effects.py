@@ -3,8 +3,6 @@
 The results only prune the search. The tests compare the pruned search with one that tries every order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Sequential specifications of read/write and compare-and-set registers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Sequential specifications of counters, locks, bank accounts, unique IDs, logs and multi-registers."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ To add a format, define a `Format` and list it in `FORMATS`. Its parser only fin
 `Interpreter` decides what they mean.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -6,8 +6,6 @@ it is at the top level or directly inside a top-level vector or list, and a `Tab
 literal is the value behind its tag. Ratios stay strings, because JSON cannot represent them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Generator, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The EDN history formats of Jepsen, Maelstrom, Knossos, Elle and Porcupine: one map per event."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, BinaryIO

@@ -1,7 +1,5 @@
 """Makes events of the fields that a parser found, by the same rules for every syntax."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

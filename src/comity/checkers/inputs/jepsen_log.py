@@ -5,8 +5,6 @@ INFO [2024-05-01 10:00:01,456] jepsen worker 3 - jepsen.util 3\t:invoke\t:write\
 2024-05-01 10:00:01,456{GMT}\tINFO\t[jepsen worker 3] jepsen.util: 3\t:invoke\t...    jepsen.log
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import lru_cache

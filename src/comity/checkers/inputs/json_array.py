@@ -1,7 +1,5 @@
 """A history as one JSON array of events, read event by event whatever its layout."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

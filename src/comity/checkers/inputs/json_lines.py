@@ -1,7 +1,5 @@
 """The JSON Lines format: one object per event, with process, type, f, key, value and time."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, BinaryIO
 

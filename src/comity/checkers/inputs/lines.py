@@ -1,7 +1,5 @@
 """The `Format` descriptor, and line readers that limit the length of a line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import BinaryIO, Literal
 

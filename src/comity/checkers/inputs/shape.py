@@ -1,7 +1,5 @@
 """Infers a history's data type, and extracts keys that are embedded in values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

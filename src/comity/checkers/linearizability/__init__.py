@@ -4,8 +4,6 @@ Maurice Herlihy and Jeannette Wing, "Linearizability: A Correctness Condition fo
 1990. Objects are checked independently (locality, section 3.1).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any

@@ -13,8 +13,6 @@ This removes almost all branching on a contended key with mostly distinct string
 writes and appends where no string is a prefix of another, so that each read decomposes uniquely.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable

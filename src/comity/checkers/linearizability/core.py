@@ -5,8 +5,6 @@ element (also from read results), one acquire/release pair, or one read-only ope
 not linearizable, neither is the original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 

@@ -2,8 +2,6 @@
 are retried in rounds with growing limits on cached states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

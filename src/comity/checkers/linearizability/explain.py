@@ -1,7 +1,5 @@
 """Formats a linearizability violation as text."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Any

@@ -11,8 +11,6 @@ instant splits the values into those before and those after it, and concatenatin
 time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal

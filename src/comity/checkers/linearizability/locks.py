@@ -7,8 +7,6 @@ Computing 1997. A lock that is never released is treated as released after every
 acquire that ends its process can only cause conflicts, so it is dropped.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.checkers.history import Operation, Outcome, Process

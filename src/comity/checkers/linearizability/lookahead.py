@@ -8,8 +8,6 @@ The same applies to monotonic states, such as a string that is only appended to 
 increased: once no resetting operation remains, the state must not grow past a value that is still needed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The history of one object, preprocessed for the linearizability algorithms."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

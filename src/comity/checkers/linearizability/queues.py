@@ -15,8 +15,6 @@ a shorter one. An indeterminate dequeue may remove a value that was never return
 has a removal deadline that is independent of the others, so dequeues are assigned earliest deadline first.
 """
 
-from __future__ import annotations
-
 from comity.checkers.datatypes import Queue
 from comity.checkers.linearizability.item_lifetimes import (
     ItemLifetime,

@@ -3,8 +3,6 @@
 Only the exact built-in types qualify: a subclass may behave differently, so it uses the general search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -24,8 +24,6 @@ Further pruning rules, none of which loses a valid order:
 - If only one operation can come next, it is placed without creating a configuration.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import sys

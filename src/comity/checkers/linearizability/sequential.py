@@ -5,8 +5,6 @@ The property is not local, so all keys are checked together. The problem is NP-c
 search that caches failed configurations (progress per process, state per object).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Hashable, Iterator
 from typing import Any

@@ -9,8 +9,6 @@ Michael Emmi and Constantin Enea, "Sound, Complete, and Tractable Linearizabilit
 Collections", POPL 2018, treat sets with per-element queries; the module `rules` splits those by element.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ An indeterminate pop may remove a value that was never returned. A few heuristic
 the result is None if they are inconclusive.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any

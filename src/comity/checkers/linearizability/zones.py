@@ -11,8 +11,6 @@ must hold the value throughout), otherwise a backward zone. A history is lineari
 3. no backward zone lies within a forward zone.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection
 from itertools import pairwise

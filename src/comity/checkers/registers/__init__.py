@@ -5,8 +5,6 @@ models except sequential consistency are then decided in polynomial time. They a
 docs/reference/consistency-models.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from typing import Any

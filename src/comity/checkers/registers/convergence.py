@@ -1,7 +1,5 @@
 """Convergence, the part of eventual consistency that the final reads show."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple
 

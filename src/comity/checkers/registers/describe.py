@@ -1,7 +1,5 @@
 """Formats register operations for explanations."""
 
-from __future__ import annotations
-
 from comity.checkers.datatypes.register import READS
 from comity.checkers.history import Operation
 

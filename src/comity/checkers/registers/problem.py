@@ -5,8 +5,6 @@ dropped, since it cannot help satisfy any model. One that was read follows its p
 but does not precede the later ones, because it may take effect at any time after its invocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple

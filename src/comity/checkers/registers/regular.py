@@ -8,8 +8,6 @@ other write lies entirely between the two. An indeterminate write never complete
 operation and never lies between two.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import accumulate

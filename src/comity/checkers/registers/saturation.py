@@ -7,8 +7,6 @@ section 5, for causal memory). The proof needs only that the process's reads are
 applies to every model whose views keep them in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

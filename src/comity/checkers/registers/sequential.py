@@ -5,8 +5,6 @@ valid order are derived first, and a cycle among them is a violation. Otherwise 
 looks for a total order that respects them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from comity.checkers.registers.problem import INITIAL, RegisterHistory

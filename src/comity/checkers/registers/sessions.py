@@ -11,8 +11,6 @@ stated per process, with monotonic writes and writes-follow-reads limited to wha
   must be contiguous, and two writes of one session must not be read in reverse order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Hashable
 from typing import NamedTuple

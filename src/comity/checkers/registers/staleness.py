@@ -13,8 +13,6 @@ its last read began. `upper_bound` evaluates concrete orders this way, so it is 
 writes that every order must put in between.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Indeterminate reads are dropped, and an unread indeterminate write imposes no constraint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from typing import Any
 

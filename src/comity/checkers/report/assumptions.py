@@ -1,7 +1,5 @@
 """The guesses and limits that a verdict of `comity check` depends on. Every report prints this one list."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator
 from typing import Any, Literal, NamedTuple

@@ -3,8 +3,6 @@
 The precise definitions are in docs/reference/consistency-models.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Literal
 

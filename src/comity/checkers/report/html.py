@@ -1,7 +1,5 @@
 """Renders an analysis as a self-contained HTML page that loads no resources and escapes all values."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from importlib.resources import files

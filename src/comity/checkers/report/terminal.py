@@ -1,7 +1,5 @@
 """Prints an analysis in the terminal: the status of each model, the witnesses, and a suggested next step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -5,8 +5,6 @@ docs/reference/consistency-models.md. For list-append, reads reveal the version 
 only partly known, so possible version orders are searched; a model is unknown if that search hits a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 import msgspec

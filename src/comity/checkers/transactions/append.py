@@ -2,8 +2,6 @@
 2020, 4.2).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from functools import cached_property
 from typing import Any

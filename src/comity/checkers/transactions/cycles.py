@@ -5,8 +5,6 @@ has only ww edges, G1c also wr, G-single exactly one rw, G-nonadjacent several r
 G2-item two adjacent rw. Each has a -process and a -realtime variant that also uses those edges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple

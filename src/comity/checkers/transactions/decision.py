@@ -8,8 +8,6 @@ serializability: a reader that misses one unordered version misses them all, so 
 those too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Version orders, dependency edges and non-cycle anomalies inferred from a transactional history."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple

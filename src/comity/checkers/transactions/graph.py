@@ -6,8 +6,6 @@ Transactions", PhD thesis, MIT 1999, chapter 4 (direct serialization graphs); Pe
 Robert Tarjan's, "Depth-First Search and Linear Graph Algorithms", SIAM J. Computing 1972.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 

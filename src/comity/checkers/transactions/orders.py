@@ -12,8 +12,6 @@ from a commit to a start, and an rw edge from a start to a commit. Cycles then c
 without adjacent rw edges (Cerone & Gotsman 2018, theorem 4.1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from itertools import pairwise
 from typing import NamedTuple

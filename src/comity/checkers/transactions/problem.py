@@ -1,7 +1,5 @@
 """Parses a history into transactions of micro-operations."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

@@ -5,8 +5,6 @@ Two things are certain (Alvaro & Kingsbury 2020, section 4.3): the initial versi
 that follows a read of the key in one transaction comes after the version read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from typing import Any
 

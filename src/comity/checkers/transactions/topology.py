@@ -4,8 +4,6 @@ David Pearce and Paul Kelly, "A Dynamic Topological Sort Algorithm for Directed 
 of Experimental Algorithmics 2006. Adding a backward edge moves only nodes between its two ends.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ from completion times. Each violation identifies guesses that cannot all hold, a
 which one to reverse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads the map's changes in pages of whole revisions, and encodes each event once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple

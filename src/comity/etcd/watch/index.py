@@ -1,7 +1,5 @@
 """Finds the ranges that contain a key, without looking at the others."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Hashable

@@ -1,7 +1,5 @@
 """The one reader that follows the map for all watchers that are current."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The handler of `Watch`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

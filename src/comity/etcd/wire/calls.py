@@ -1,7 +1,5 @@
 """What a handler of etcd's API sees, whether its client speaks gRPC or JSON: messages, callers, errors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The frames of HTTP/2 (RFC 9113, sections 4 and 6)."""
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """The HTTP/1 side of the port: etcd's JSON gateway, and plain pages such as `/version`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """A gRPC call on its HTTP/2 stream: the framing of its messages, and its flow control in both directions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

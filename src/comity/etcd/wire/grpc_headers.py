@@ -1,7 +1,5 @@
 """The headers of a gRPC request, and the headers and trailers of its response."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import quote
 

@@ -4,8 +4,6 @@ There is no push, and priorities are ignored. Nearly every violation ends the wh
 section 5.4.1 allows.
 """
 
-from __future__ import annotations
-
 from comity.etcd.wire import frames
 from comity.etcd.wire.frames import FRAME_BYTES, HEAD, MAX_31_BITS, ErrorCode, Violation
 from comity.etcd.wire.grpc_call import Calls, GrpcCall

@@ -1,7 +1,5 @@
 """A call through the JSON gateway. Its requests arrive together, and a stream's responses are lines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Messages and errors in the JSON of etcd's gateway: protobuf's mapping, with the fields' original names."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What clients may use of a port."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The methods of etcd's API, by their paths in gRPC and in the JSON gateway."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from aetcd.rpc import rpc_pb2

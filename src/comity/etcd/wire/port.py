@@ -1,7 +1,5 @@
 """What the connections of a port share, and the part of a connection that is the same in both encodings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Protocol

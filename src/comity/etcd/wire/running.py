@@ -1,7 +1,5 @@
 """Runs the handler of one call, with its deadline and its cancellation, in either encoding."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

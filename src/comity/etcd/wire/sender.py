@@ -1,7 +1,5 @@
 """The output of an HTTP/2 connection: one write for each turn of the loop, shared fairly by the streams."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Listens on a port, and gives each connection to gRPC or to the JSON gateway by its first bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

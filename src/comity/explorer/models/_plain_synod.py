@@ -4,8 +4,6 @@
 fields of `PlainPriest`.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from comity.explorer import Bounds, Model, Node, Operation, Turn

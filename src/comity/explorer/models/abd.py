@@ -1,7 +1,5 @@
 """The ABD register: any node reads or writes in two majority phases (Attiya, Bar-Noy and Dolev 1995)."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from comity.explorer import Bounds, Model, Node, Operation, Spec, Turn

@@ -1,7 +1,5 @@
 """Two-phase commit (Gray 1978) of one transaction, which the first node coordinates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Raft's election (Ongaro and Ousterhout 2014, 5.2): a term has at most one leader."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Each node has all three roles, which exchange their messages at once. An operati
 Between steps the roles are frozen with all their attributes, and a crash keeps only what they have saved.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any, NamedTuple
 

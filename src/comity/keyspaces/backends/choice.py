@@ -1,7 +1,5 @@
 """Chooses the rows to attach, and checks that they make up a whole keyspace. Raises `KeyspaceError`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Lists what a backend holds, from the backend alone. A *dataset* is the rows of one keyspace."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The row in each namespace of a backend that says whose keys the namespace has. All calls here block."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.keyspace_names import database_keyspace, key_prefix

@@ -3,8 +3,6 @@
 An attempt that ends between the two leaves the rows whole and without an owner, and can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

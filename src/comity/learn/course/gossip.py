@@ -1,7 +1,5 @@
 """Base class for exercises whose objects exchange state. It tracks which events each object has seen."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.run import Run, Step, show

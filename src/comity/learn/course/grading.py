@@ -1,7 +1,5 @@
 """Executes the runs of a task until one fails, and shrinks the failing run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

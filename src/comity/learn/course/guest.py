@@ -4,8 +4,6 @@ Standard input is a socket to the grader, with one line of JSON per call and per
 never runs the solution: it forks a child for each start of the node, and SIGUSR1 kills that child.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

@@ -15,8 +15,6 @@ never inspects messages. Its roles a to d are assigned at random. Its tokens are
     a>b     all in-flight messages from a to b arrive; `a>>b`: all that were ever sent
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any, NamedTuple

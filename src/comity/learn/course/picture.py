@@ -1,7 +1,5 @@
 """Renders a failed run as numbered lines of text, or as a space-time diagram in which time runs downwards."""
 
-from __future__ import annotations
-
 from textwrap import wrap
 
 from comity.drawing.lanes import (

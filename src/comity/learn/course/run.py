@@ -2,8 +2,6 @@
 replaying a subset of them.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

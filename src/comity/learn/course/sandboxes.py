@@ -1,7 +1,5 @@
 """Runs each node of a solution in its own process. Replies are bounded in size and decoded as plain data."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

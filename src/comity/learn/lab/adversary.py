@@ -5,8 +5,6 @@ fairness, each stage delivers the oldest pending event. The adversary places tha
 witnesses remain.
 """
 
-from __future__ import annotations
-
 from comity.learn.lab.cores import NODES
 from comity.learn.lab.system import Event, System
 

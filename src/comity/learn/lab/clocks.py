@@ -1,7 +1,5 @@
 """Compares wall, Lamport and vector clocks with the true happened-before relation (Lamport 1978)."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Each protocol is a *core*: the state machine of one node, without I/O. It implem
 command that a core applies is its decision. Each core also has a `copy` method.
 """
 
-from __future__ import annotations
-
 import abc
 import pickle
 from functools import partial

@@ -2,8 +2,6 @@
 (schedules that decide 0 and 1) by executing them.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 from typing import Any

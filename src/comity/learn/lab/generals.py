@@ -4,8 +4,6 @@ The first general sends an order, and each messenger that arrives is answered by
 general knows only how many messengers have arrived, so a rule maps that count to "attack or not".
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 Rule = tuple[bool, ...]

@@ -1,7 +1,5 @@
 """Compares how many keys move to another node under modulo and rendezvous hashing when a node is added."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from xxhash import xxh3_64_intdigest

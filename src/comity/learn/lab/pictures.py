@@ -1,7 +1,5 @@
 """Renders stacked space-time diagrams with discrete steps and a label on each event."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

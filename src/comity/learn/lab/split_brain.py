@@ -4,8 +4,6 @@ Leases never overlap, and each worker decides to write early in its lease. A wor
 that its write arrives after the lease has expired.
 """
 
-from __future__ import annotations
-
 from comity.drawing.lanes import BLUE, GREY, RED
 from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.replica import SeededRng

@@ -4,8 +4,6 @@ A step delivers one event to one node. Each node has its own clock, which only i
 of different nodes commute (their lemma 1), even in protocols with timeouts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The tour's three-node cluster, and the interpreter for the commands that the user types."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """The tour's lessons. Each starts from a healthy cluster and uses its own keys, so it can run alone."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """TCP proxies for the nodes' peer ports, which simulate network partitions without root."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

@@ -6,8 +6,6 @@ same result (a test compares with `DetectorCluster`). So a thousand nodes need o
 nodes, plus a random sample for false suspicions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

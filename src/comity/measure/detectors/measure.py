@@ -1,7 +1,5 @@
 """Detection time, false positive rate and traffic of failure detectors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Markdown and SVG reports of failure detector measurements."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 

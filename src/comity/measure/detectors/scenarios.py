@@ -1,7 +1,5 @@
 """The network conditions and node faults under which failure detectors are measured."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 

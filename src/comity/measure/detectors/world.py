@@ -1,7 +1,5 @@
 """A full simulation of a group of failure detectors, with every node and message."""
 
-from __future__ import annotations
-
 import heapq
 
 import msgspec

@@ -1,7 +1,5 @@
 """The recent authentication and permission failures that ACL LOG reports."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import islice

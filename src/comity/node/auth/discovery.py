@@ -1,7 +1,5 @@
 """What `sentinel_without_password` allows a client of the sentinel port before it logs in."""
 
-from __future__ import annotations
-
 SWITCH_MASTER_CHANNEL = b"+switch-master"
 _CHANNELS = frozenset({SWITCH_MASTER_CHANNEL, b"+replica-reconf-done", b"+slave-reconf-done"})
 """go-redis names one of the last two in the same SUBSCRIBE as the first. It receives nothing on them."""

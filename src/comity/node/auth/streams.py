@@ -1,7 +1,5 @@
 """Decides whether a client may keep receiving what it asked for under other permissions."""
 
-from __future__ import annotations
-
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.security.rights import Permissions

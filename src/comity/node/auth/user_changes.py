@@ -1,7 +1,5 @@
 """Replaces the users in a catalogue, together with the tokens and certificates that depend on them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from comity.keyspaces.catalogue import Catalogue, with_tokens, with_users

@@ -4,8 +4,6 @@
 it is open. The node's own writes, such as expiry and migrations, never pass through it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import phrases

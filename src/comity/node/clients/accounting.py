@@ -5,8 +5,6 @@ of a command ends at the driver's clock, because `NodeContext.now_ns` stands sti
 A transaction is timed as its EXEC, and a blocking command as its last attempt. A rejection is not timed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain, groupby
 from operator import attrgetter

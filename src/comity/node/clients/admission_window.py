@@ -4,8 +4,6 @@ As in delay-based congestion control, the window shrinks when requests take much
 without a queue, and grows otherwise. So it need not know whether CPU, a disk or a link is the bottleneck.
 """
 
-from __future__ import annotations
-
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
 

@@ -5,8 +5,6 @@ Stored values and passwords are never logged. The I/O driver writes the lines as
 to its peers. They record it in their own logs, so that later tampering can be detected from any of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The small parts of a `Connection`. Anyone may read a part, but only its owner assigns its fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -3,8 +3,6 @@
 A pipeline is counted by command name, with loops that run in C wherever all its commands are alike.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache

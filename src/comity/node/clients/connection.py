@@ -15,8 +15,6 @@ Only this module changes the fields and the queue of a connection, together with
 - `plain` has the shortcuts for a client with a single command.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager

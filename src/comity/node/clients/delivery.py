@@ -1,7 +1,5 @@
 """The functions that end a request by giving its replies to the connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import repeat
 from operator import attrgetter

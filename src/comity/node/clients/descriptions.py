@@ -4,8 +4,6 @@ An error can quote keys, values and passwords, and a script can return any text 
 parts would be guesswork, so a description is put together only from text in comity's own source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache, lru_cache
 

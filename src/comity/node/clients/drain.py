@@ -6,8 +6,6 @@ steps of a conversation fails the second, and a client would resend a partly ans
 connection is closed once it is quiet; failing that, between requests and transactions; and at last anywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Counts the failed commands of a node's clients by command and error message, for the dashboard."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

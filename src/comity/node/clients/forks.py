@@ -1,7 +1,5 @@
 """Forks: internal connections that run the parts of a client's request, with that client's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

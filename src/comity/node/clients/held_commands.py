@@ -1,7 +1,5 @@
 """Which connections can wait out an outage, and how their commands start again. `Outage` has the policy."""
 
-from __future__ import annotations
-
 from copy import copy
 
 from comity.node.clients.connection import Checkpoint, Connection

@@ -1,7 +1,5 @@
 """Keeps back a client's replies and pushes, in order, until other nodes know of a command's effect."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ election, and dropping the messages would hide that loss.
 A published message is also held while it is doubtful: the node may have missed an earlier one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Detection of hot keys and large keys from a sample of commands."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from heapq import nlargest

@@ -1,7 +1,5 @@
 """Disconnects idle clients and clients that do not authenticate in time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 
 from comity.node.clients.connection import Connection

@@ -5,8 +5,6 @@ connections. Each start of a node begins at another offset, so that an ID from b
 not name a new client. The offsets wrap around after 64 starts.
 """
 
-from __future__ import annotations
-
 NODE_BITS = 20
 COUNTER_BITS = 33
 IDS_PER_START = 1 << 27

@@ -4,8 +4,6 @@ A request frees its memory only once it is complete. So whatever the node holds,
 request and a few medium ones. A sender that falls silent loses that turn.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.node.clients.connection import Connection

@@ -4,8 +4,6 @@ A group counts from the time at which it got a request, and relies on its queue 
 command that was parked or rerouted would leave its client without an answer for up to two deadlines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 

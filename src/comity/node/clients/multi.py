@@ -1,7 +1,5 @@
 """The transaction that a client is putting together with WATCH and MULTI."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.node.clients.command_info import CommandInfo, without_once

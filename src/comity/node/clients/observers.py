@@ -7,8 +7,6 @@ holds even if a command returns in another form, or in parts.
 A shortcut that only counts may be taken only while `ClientManager.watches_commands` is false.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.node.clients.audit import COMMAND, AuditTrail

@@ -7,8 +7,6 @@ Small replies are never held up. Medium ones pass the line while a reserve
 lasts, and only a part of what remains of it goes to each, so a smaller one still fits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

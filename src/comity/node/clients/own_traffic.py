@@ -1,7 +1,5 @@
 """Recognizes commands that no application asked for: those of comity's tools, and optional handshakes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

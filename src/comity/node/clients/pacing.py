@@ -8,8 +8,6 @@ Once the lines for windows hold many bytes, large requests stay in their sockets
 to the requests for its own group.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice

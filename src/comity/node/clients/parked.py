@@ -1,7 +1,5 @@
 """Clients whose next command waits for migrating or locked keys, or for the ACL lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """CLIENT PAUSE: suspends client commands for a while, for example during a planned failover."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

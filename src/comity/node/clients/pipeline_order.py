@@ -1,7 +1,5 @@
 """The rules for linearizable pipelines in leaderless groups, where each key waits for the previous one."""
 
-from __future__ import annotations
-
 from itertools import groupby, islice
 
 from comity.node.clients.connection import Connection

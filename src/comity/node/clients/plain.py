@@ -3,8 +3,6 @@
 Their commands bypass `Connection.queue`, and their replies `Connection.output`. See `Connection.is_plain`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 

@@ -4,8 +4,6 @@ Such a connection waits for exactly one reply, which nothing filters or follows,
 the turn's output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, compress, groupby, repeat
 from operator import attrgetter, eq

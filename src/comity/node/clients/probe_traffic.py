@@ -4,8 +4,6 @@ The probe names itself in its first command. Its connection stays hidden only wh
 commands, so the name cannot hide access to a client's keys. The audit log records the probe like any client.
 """
 
-from __future__ import annotations
-
 from comity.node.clients.connection import Connection
 from comity.store.command_table import TABLE, nested_command
 from comity.store.state.probe_keys import is_probe_key

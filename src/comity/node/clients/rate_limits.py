@@ -3,8 +3,6 @@
 A client that exceeds a rate limit gets no errors. The node delays reading from its socket instead.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A request is all that a group sees of a client. The group calls `begin` if it wi
 hands the request to `ClientManager` with its replies, or to be requeued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import chain

@@ -1,7 +1,5 @@
 """Returns unexecuted commands to their queue, from where they are checked and routed again."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 A command that this node rejects may be meant for Redis, and carry a password in any place.
 """
 
-from __future__ import annotations
-
 import re
 
 from comity.node.runtime.dynamic_config import SETTINGS, URL_SETTINGS

@@ -1,7 +1,5 @@
 """What a group knows about the sender of a request: the consistency that it wants and has seen."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -12,8 +12,6 @@ A node that was frozen for a whole deadline cannot tell how long its next input 
 clients may have sent it again elsewhere, so the node rejects the writes in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice, takewhile

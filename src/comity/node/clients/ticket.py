@@ -1,7 +1,5 @@
 """The ticket of a request that another node has proxied here; see `comity.store.sessions.tickets`."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -5,8 +5,6 @@ Commands of comity's tools and optional handshakes are traced only with such a p
 The same countdown also samples commands for hot key detection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

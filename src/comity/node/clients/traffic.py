@@ -1,7 +1,5 @@
 """The totals and current rates of a node's client traffic, and the peak size of its data."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter

@@ -4,8 +4,6 @@ EXEC compares versions, but a restore can bring back the watched one after a cli
 So, as in Redis, a watch fails for good once this node has seen its key change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from xxhash import xxh3_64_intdigest

@@ -8,8 +8,6 @@ replay must produce the same bytes.
 A new text keeps the error code, and every fragment of `formats.phrases` that clients have got before.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Argon2 hashes are slow by design, so they are verified off the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import blake2b

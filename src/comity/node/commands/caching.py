@@ -1,7 +1,5 @@
 """Commands for client-side caching: CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

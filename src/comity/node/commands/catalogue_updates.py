@@ -1,7 +1,5 @@
 """Client-requested changes to the catalogue (keyspaces, settings, users, functions) in the metadata group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The filters of CLIENT LIST and CLIENT KILL, which select connections by their CLIENT LIST fields."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

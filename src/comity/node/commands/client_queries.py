@@ -1,7 +1,5 @@
 """Runs CLIENT LIST, KILL, UNBLOCK and PAUSE on other nodes, and collects their results within a deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 

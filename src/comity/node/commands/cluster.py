@@ -4,8 +4,6 @@ They work only on the cluster port. On the ordinary port every node accepts ever
 these as a standalone Redis server does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

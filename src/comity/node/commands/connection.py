@@ -1,7 +1,5 @@
 """Commands that concern the client's own connection: HELLO, PING, CLIENT SETNAME and others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """COMITY.DESTRUCTIVE: lists the recorded flushes, swaps of databases and drops of keyspaces."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

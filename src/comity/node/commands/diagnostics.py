@@ -1,7 +1,5 @@
 """Diagnostic commands: MONITOR, SLOWLOG and LATENCY."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

@@ -5,8 +5,6 @@ client's address, so that wrong passwords delay only that client, and `comity-al
 It can get a token only with a password.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """INFO: this node's statistics, with the section and field names that Redis clients expect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from operator import attrgetter

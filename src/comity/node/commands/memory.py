@@ -1,7 +1,5 @@
 """The memory section of INFO, and the MEMORY subcommands that describe the node instead of a key."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

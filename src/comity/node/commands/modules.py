@@ -1,7 +1,5 @@
 """The Redis modules whose commands are built in. Libraries look for them before they use those commands."""
 
-from __future__ import annotations
-
 from comity.formats import resp
 
 _MODULES = (("bf", 20800), ("ReJSON", 20800), ("search", 21000))

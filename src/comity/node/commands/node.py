@@ -3,8 +3,6 @@
 They are COMMAND, COMITY.STATUS, COMITY.DIGEST, COMITY.CLUSTER, COMITY.EVENTS and COMITY.VERDICT.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ it to all others, and replies once none of them has an earlier command in progre
 the pause learns of it from its peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial

@@ -5,8 +5,6 @@ that it arrives, so a replica counts only if the leader that it follows has the 
 leader is about to overwrite them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """What ROLE and INFO report on the ports where a node is not a standalone master."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

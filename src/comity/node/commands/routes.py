@@ -1,7 +1,5 @@
 """COMITY.ROUTES: the routing table with which a client chooses a node for each request."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """COMITY.SCRUB: starts a scrub, or reports this node's; see `comity.node.scrub`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

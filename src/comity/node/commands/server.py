@@ -1,7 +1,5 @@
 """Redis commands about replication and persistence, for compatibility: ROLE and others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """Commands for a connection's consistency level, quorum sizes and session token."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Callable

@@ -5,8 +5,6 @@ changes to matching keys. Whenever a change may have gone unreported, the caches
 or a confirmation, and repeatedly while a process is silent or has not confirmed (0.6 never does).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

@@ -4,8 +4,6 @@ They need no login: the signature authorizes them, whereas ACL users are defined
 is not Byzantine fault tolerant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

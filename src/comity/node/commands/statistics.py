@@ -1,7 +1,5 @@
 """The counters in INFO, and CONFIG RESETSTAT, which resets them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

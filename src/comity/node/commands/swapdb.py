@@ -3,8 +3,6 @@
 `comity.keyspaces.database_swaps` describes the protocol.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

@@ -3,8 +3,6 @@
 No stream of writes follows the file. Replicas are therefore rejected, and the connection is closed after it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 

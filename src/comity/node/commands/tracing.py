@@ -1,7 +1,5 @@
 """Distributed tracing commands: COMITY.TRACE and COMITY.SPANS."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """COMITY.FINALIZE: the last step of a rolling upgrade, and the ways to put it off."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -26,8 +26,6 @@ Nothing here reads a socket or the clock, so a test can enumerate the orders of 
 calls `step`, and performs the actions. See docs/decisions/055-old-copies.md for the rest of the guard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

@@ -18,8 +18,6 @@ also publishes its messages, even if the lease has ended meanwhile. Its other co
 if the node has learned of a revocation by then, because a late SUBSCRIBE or ACL SETUSER would outlast it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

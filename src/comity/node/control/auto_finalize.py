@@ -8,8 +8,6 @@ An earlier release does not report that it has run, and may have been the only o
 afterwards as a gap in the member's start counts, and any such gap discards the running time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

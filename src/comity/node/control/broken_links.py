@@ -4,8 +4,6 @@ The failure detector sees no fault in them, yet every write waits for the broken
 removes one end of the link from the view, and keeps it out until the link works again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 

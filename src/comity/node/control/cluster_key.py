@@ -9,8 +9,6 @@ lowest node ID would fail when that node is down. A persistent node that has onc
 from then on.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import with_cluster_key

@@ -3,8 +3,6 @@
 Clients on the ordinary port are never redirected, because any node accepts any command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

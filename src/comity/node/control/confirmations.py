@@ -4,8 +4,6 @@ Nodes confirm a catalogue only to the metadata leader. Any other node names the 
 or whose replica of the metadata group cannot serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Creates the keyspace of a numbered database when a client first writes to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Carries the change feeds of the catalogue into the logs of their groups. See `comity.keyspaces.feeds`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from msgspec import UNSET

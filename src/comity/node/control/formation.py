@@ -12,8 +12,6 @@ returns with another (`groups.directory_checks`). Before that it records none, s
 interrupted, and its directories deleted, any number of times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.formats.versions import WITH_FORMATION

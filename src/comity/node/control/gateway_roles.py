@@ -14,8 +14,6 @@ can count it: a node that accepts the new directory has applied the earlier remo
 starts from a snapshot, so it never replays a membership in which it voted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ leaders send none (see `comity.protocols.raft.quiescence`). A peer's silence is 
 heartbeat rounds and not in elapsed time, so that a process that was paused does not suspect its peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.node.groups.log.catch_up import receiver_health

@@ -1,7 +1,5 @@
 """Carries the search indexes of the catalogue into the logs of their groups. See `keyspaces.indexes`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import UNSET

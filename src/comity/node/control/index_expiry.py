@@ -10,8 +10,6 @@ member that does not answer. An index can therefore be dropped late, but not ear
 exchanged, so the nodes' clocks need not agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

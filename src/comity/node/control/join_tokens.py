@@ -4,8 +4,6 @@
 the hash is replaced by the name of the node's data directory, so that the token cannot be reused.
 """
 
-from __future__ import annotations
-
 import hmac
 from dataclasses import dataclass
 from hashlib import sha256

@@ -4,8 +4,6 @@ In Redis each primary has its own libraries, so each accepts the change once. He
 change for all. Every other node then accepts it once on its cluster port, and rejects a repetition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 MAX_NAMES = 1000

@@ -5,8 +5,6 @@ Every node with a replica proposes a group's new settings, unless its replica ha
 have the version of the catalogue, so a group ignores a proposal that arrives late.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

@@ -5,8 +5,6 @@ lease on the catalogue. A leaderless replica must work without a majority, so it
 closed until a restarted node has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from comity.formats.keyspace_names import is_database_keyspace

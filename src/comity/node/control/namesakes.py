@@ -1,7 +1,5 @@
 """Tells the operator when a keyspace moves into a backend that has other keys of its name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -5,8 +5,6 @@ alert in the catalogue, added together with the confirmation of the change. So i
 gets its reply, it survives a change of leader, and it needs no new format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

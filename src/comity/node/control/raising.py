@@ -12,8 +12,6 @@ begins a rolling upgrade must be able to go back, so the node changes nothing un
 A node that waits has no host yet. `server.raising` asks the members, and applies this rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Each node periodically reports its CPU utilization and the command rate of each 
 `CONFIG SET comity-balance no` turns rebalancing off.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ change at a time. Joining nodes become learners, and the view's nodes become vot
 The group's own log remains authoritative, so following a view late, twice or never is safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from comity.keyspaces.catalogue import GroupSpec

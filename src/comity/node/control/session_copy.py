@@ -3,8 +3,6 @@
 A client that retries a CLIENT ONCE request after the swap reaches those groups, which must recognize it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ An idle process of an earlier release leaves no trace, so only the operator can 
 records for how long the new release has run, which tells the status when that is overdue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ single hot slot is isolated by repeatedly splitting the shard that contains it. 
 number of shards that the operator requested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise

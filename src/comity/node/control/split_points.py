@@ -1,7 +1,5 @@
 """Chooses split points that divide a range-partitioned keyspace into shards with equal numbers of keys."""
 
-from __future__ import annotations
-
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.node.groups.router import KeyRouter
 from comity.placement import Shards

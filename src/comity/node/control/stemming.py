@@ -5,8 +5,6 @@ such an index exists. The logs may still hold the entries of a dropped one, so t
 a node is admitted. See store/search/text/README.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

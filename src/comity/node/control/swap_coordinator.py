@@ -4,8 +4,6 @@ client sessions, and then finishes the swap.
 See `comity.keyspaces.database_swaps`. A new controller simply freezes the groups again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

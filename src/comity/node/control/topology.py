@@ -1,7 +1,5 @@
 """Cluster topology for client discovery: node addresses, and the replicas and leader of each keyspace."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import DEFAULT

@@ -1,7 +1,5 @@
 """Finds the settings that a keyspace's replication mode cannot honour, and rejects changes that add one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS

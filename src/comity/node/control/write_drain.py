@@ -11,8 +11,6 @@ member must confirm a block, by reporting three facts:
 The node that waits keeps asking, and each node that is asked tells its facts to all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple

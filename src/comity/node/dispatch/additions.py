@@ -1,7 +1,5 @@
 """Recognizes requests that may add data, which a keyspace at its `maxmemory` rejects."""
 
-from __future__ import annotations
-
 from comity.store.command_table import find, nested_command
 from comity.store.commands.transactions import decode_exec
 

@@ -3,8 +3,6 @@
 `Admission` knows no executor, so it is built before them. The executors and the dispatcher all consult it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import phrases, resp

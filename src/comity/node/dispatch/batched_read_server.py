@@ -4,8 +4,6 @@ The reads share confirmations with those of this node's clients. A part that wou
 that has large replies is declined.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

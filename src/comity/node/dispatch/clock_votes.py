@@ -3,8 +3,6 @@
 As in `oom_votes`, an earlier copy of the prepare request can be in flight, so a vote query takes its place.
 """
 
-from __future__ import annotations
-
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.store.commands import two_phase

@@ -10,8 +10,6 @@ This path never rejects a command and never makes one wait. It leaves every such
 declining the command before it has changed anything.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from operator import attrgetter, itemgetter

@@ -4,8 +4,6 @@ Its catalogue is in memory, so it rejects every command that would store somethi
 command without subcommands, or for one subcommand. A command that is in no list here is rejected too.
 """
 
-from __future__ import annotations
-
 from comity.formats import resp
 from comity.store.command import Command
 

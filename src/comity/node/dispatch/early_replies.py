@@ -4,8 +4,6 @@ The unanswered commands of such a pipeline return to their client's queue, and w
 that a faster shard has already executed returns as a stand-in that carries its reply.
 """
 
-from __future__ import annotations
-
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 

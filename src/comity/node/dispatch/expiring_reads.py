@@ -5,8 +5,6 @@ near cache of `comity.Client` serves hits only for a second after a reply, so ea
 level also invalidates the keys that expire soon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from heapq import heapify, heappop, heappush
 

@@ -4,8 +4,6 @@ As in `comity.node.clients.output_room`, the reply is discarded, and the read ru
 Writes that are expected to have large replies wait before they start.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The declaration and execution of commands that a node answers itself; see `comity.node.commands`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 

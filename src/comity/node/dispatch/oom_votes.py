@@ -5,8 +5,6 @@ checks it. The replica may not simply return an error, because an earlier copy o
 flight. It logs a vote query instead, which aborts the transaction if this shard has not voted on it yet.
 """
 
-from __future__ import annotations
-
 from comity.node.dispatch.additions import adds_data
 from comity.node.groups.local import Replica
 from comity.store.commands import two_phase

@@ -4,8 +4,6 @@ The sum of the groups' counts would have those keys twice. SCAN returns each key
 node counts the keys of a whole iteration instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

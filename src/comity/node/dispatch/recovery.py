@@ -4,8 +4,6 @@ One read per group asks for all clients. If their own commands waited in the gro
 after a client has left or has lost its permission.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

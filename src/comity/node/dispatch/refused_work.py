@@ -12,8 +12,6 @@ It is rejected with `STOPPING` instead where silence costs more:
   does not apply to a script, which may itself be a record, or to a library that resends both after a close.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice

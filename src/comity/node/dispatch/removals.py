@@ -1,7 +1,5 @@
 """The commands that a node still accepts when its disk is nearly full, because they only remove data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.store.command_table import TABLE, names_with_flag

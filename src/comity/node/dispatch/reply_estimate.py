@@ -2,8 +2,6 @@
 cannot be repeated, because a later write may have changed their keys.
 """
 
-from __future__ import annotations
-
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.dispatch.reply_sizes import key_bytes, returns_one_element
 from comity.node.groups.routing_table import RoutingTable

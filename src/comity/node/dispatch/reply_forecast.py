@@ -9,8 +9,6 @@ If a forecast was too low, the node keeps the replies even beyond its account (`
 starts no further command of that kind until they are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, product, starmap
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """What a command's keys say about the size of its reply, before it runs."""
 
-from __future__ import annotations
-
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.groups.base import RemoteGroup
 from comity.node.groups.routing_table import RoutingTable

@@ -1,7 +1,5 @@
 """Spreads the work of a long node command over turns of the event loop."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ this node cannot observe are invalidated as soon as they are read. A BCAST clien
 connections, so its cache is flushed every second instead; see `commands.broadcast_coverage`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ trial: it runs, and is discarded and refused if it takes a job. Any other is jud
 rest of a pipeline cannot be taken back, and a proxied script runs on a node that is not stopping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The fast path of a leader: from a batch to frames and a WAL write, and from an ack to replies."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.node.fast_path.output import Frames

@@ -5,8 +5,6 @@ an entry, acknowledge it and then apply earlier entries within one call. Only `r
 step, may report an event to the node before it returns: that a client's buffer is full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The steps that a leader and a follower share on the fast path."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Confirms that local replicas are part of their groups' present history, before a feed is read from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.feed.gathering import Result

@@ -1,7 +1,5 @@
 """The cursors of a change feed: a position in each group that a reader has yet to finish."""
 
-from __future__ import annotations
-
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Mapping
 from functools import lru_cache, reduce

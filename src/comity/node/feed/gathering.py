@@ -6,8 +6,6 @@ with a group follows its recent response times. It runs from the first request s
 from any reader, so an outage delays readers only at its start.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

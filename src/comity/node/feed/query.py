@@ -1,7 +1,5 @@
 """The arguments of COMITY.CHANGES, and the feed that they name in the catalogue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

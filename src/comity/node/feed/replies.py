@@ -1,7 +1,5 @@
 """Encodes the replies to COMITY.CHANGES, whose events are merged from the pages of several groups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from heapq import merge
 

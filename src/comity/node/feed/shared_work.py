@@ -1,7 +1,5 @@
 """Results that the readers of a feed share, because one write may wake thousands of them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Measures how long batches take, so that the limits of waits can follow the speed of the nodes."""
 
-from __future__ import annotations
-
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS

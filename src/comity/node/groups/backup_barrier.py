@@ -8,8 +8,6 @@ The cut is the instant at which the last of them paused. Nodes that cannot reach
 resumed by the backup itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

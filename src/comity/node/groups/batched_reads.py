@@ -4,8 +4,6 @@ Such a *batched read* is tried once. Reads have no effect, so those that are dec
 return to their pools. They then travel as ordinary proxied requests, which handle all failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -3,8 +3,6 @@
 Only the beginning and the end of a step are storage jobs. Flushes and other jobs run in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ frame passes in either direction, and the node's join token stays unused. A node
 rejected, and neither is one that states nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.node.groups.directory_checks import has_entries

@@ -1,7 +1,5 @@
 """Tells background work whether this node has clients that it could delay."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from comity.node.groups.local import Replica

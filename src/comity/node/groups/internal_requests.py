@@ -4,8 +4,6 @@ These commands bypass the dispatcher, so they are not subject to ACLs or admissi
 therefore fill a group that clients cannot reach yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain

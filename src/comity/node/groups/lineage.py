@@ -4,8 +4,6 @@ A migration copies what its source has at that moment. If the source is asynchro
 have discarded an acknowledged write, and once the source is removed no replica can tell.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

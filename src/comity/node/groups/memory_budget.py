@@ -4,8 +4,6 @@ Each shard is entitled to an equal share. A node that holds every shard knows th
 exceed its share while the keyspace as a whole is within the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Divides a node's limits on logs and expiry indexes between its groups, by what each one holds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from comity.node.groups.local import Replica

@@ -1,7 +1,5 @@
 """Input from peers: delivers each message of a frame to a group or to a handler of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

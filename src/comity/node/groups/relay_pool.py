@@ -5,8 +5,6 @@ proxy sends, settles and retries their request like a pipeline. A command that c
 to its client's queue, and from there travels alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import chain

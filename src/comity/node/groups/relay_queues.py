@@ -4,8 +4,6 @@ Like a replica, a busy node has one batch in flight for each set of replicas, an
 meanwhile. Reads do not wait for writes. This only delays commands, so no guarantee depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.formats.requests import SINGLE_BYTES

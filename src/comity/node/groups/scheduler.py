@@ -1,7 +1,5 @@
 """Decides when each group next needs to run, so that idle groups cost nothing."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 
 from comity.node.groups.base import ActiveGroup

@@ -3,8 +3,6 @@
 Followers decide like leaders, because any of them may lead by the time that a reader returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

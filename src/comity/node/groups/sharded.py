@@ -1,7 +1,5 @@
 """The router's entry for a keyspace that is split over several groups."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.node.clients.request import ClientRequest

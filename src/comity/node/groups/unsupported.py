@@ -1,7 +1,5 @@
 """The handle of a group whose protocol is not installed on this node. Its stored data is kept."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats import phrases, resp

@@ -9,8 +9,6 @@ Nodes do not divide a rate among themselves. If they write too much together, th
 lowers the rate. Slow storage counts as progress for the deadlines of requests, but hung storage does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol

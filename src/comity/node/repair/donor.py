@@ -1,7 +1,5 @@
 """Supplies snapshots of this node's groups to a peer that repairs itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

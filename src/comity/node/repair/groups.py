@@ -1,7 +1,5 @@
 """The groups whose data a node must have, and whether a peer's snapshot may take the place of that data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What a repair needs from the I/O driver."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -8,8 +8,6 @@ A stopped node's catalogue does not advance, while its peers may split, move or 
 get a group, it reads a peer's catalogue. If the group has been deleted, it copies the metadata group instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ file are generated from that table. `comity status`, `comity doctor` and the das
 functions, see `comity.node.status.problems`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter

@@ -4,8 +4,6 @@ While a backup runs, each node buffers the entries of its replicas, so the backu
 node if one fails.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import islice

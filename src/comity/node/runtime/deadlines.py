@@ -17,8 +17,6 @@ If work that was queued at 0.8 s advances at 7 s, (0.8, 7) replaces both pairs. 
 request that they were ahead of, and its advance is later. This keeps both halves of the pairs in order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from typing import Protocol
 

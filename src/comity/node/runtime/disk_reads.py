@@ -1,7 +1,5 @@
 """Shares the driver's reader threads among the requests and log entries that wait for records."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each event gets a hybrid logical time (`comity.clocks.hybrid`), which the next f
 event caused by that frame therefore sorts after its cause, even if the two nodes' clocks differ.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Protocol

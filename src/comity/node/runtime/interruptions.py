@@ -4,8 +4,6 @@ A component with such clients is a `Listener`. Whoever knows that changes are lo
 `comity.node.status.delivery_watch` does so for a replica that has stayed cut off or behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Protocol

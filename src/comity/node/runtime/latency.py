@@ -1,7 +1,5 @@
 """Latency spikes for the LATENCY command."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.node.runtime.dynamic_config import DynamicConfig

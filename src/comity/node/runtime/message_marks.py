@@ -4,8 +4,6 @@ A retry cannot know whether the first attempt has published: its node may have f
 So every attempt publishes, and the subscribers' nodes drop the messages that they have delivered before.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

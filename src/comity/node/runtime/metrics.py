@@ -1,7 +1,5 @@
 """A node's metrics: plain integers and fixed-bucket histograms, cheap enough for the hot path."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """Divides the messages of a turn into peer frames."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 

@@ -3,8 +3,6 @@
 See docs/decisions/055-old-copies.md. Nothing here is stored: each start begins as `Standing.ADMITTED`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

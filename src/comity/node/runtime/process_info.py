@@ -1,7 +1,5 @@
 """The facts about a node's operating system process that INFO and MEMORY report."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

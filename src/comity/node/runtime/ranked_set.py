@@ -1,7 +1,5 @@
 """A priority queue from which any item can be removed, for the deadlines and turns of waiting clients."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Hashable
 

@@ -1,7 +1,5 @@
 """The limits on a client's request and transaction: those of CONFIG SET, or else of the node's `bounds`."""
 
-from __future__ import annotations
-
 from comity.formats.requests import RequestParser
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.dynamic_config import DynamicConfig

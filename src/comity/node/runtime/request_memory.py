@@ -19,8 +19,6 @@ Rejected alternatives:
 - Stopping scripts and transactions by free memory. Their outcome must be the same on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

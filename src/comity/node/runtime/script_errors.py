@@ -6,8 +6,6 @@ proxy from `RelayedWithContexts.script_failures` or from a settled ticket, and a
 reply to its EXEC. A client sees only bytes, so an error that it would misread is reworded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

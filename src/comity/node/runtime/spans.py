@@ -1,7 +1,5 @@
 """Distributed tracing on one node: the open spans, and a ring buffer of finished ones."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

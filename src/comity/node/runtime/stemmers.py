@@ -1,7 +1,5 @@
 """Which nodes have the stemmer that some search indexes need. See store/search/text/README.md."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

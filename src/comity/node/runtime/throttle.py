@@ -1,7 +1,5 @@
 """A duty cycle for background work that no client is waiting for."""
 
-from __future__ import annotations
-
 PAUSE_FACTOR = 5
 """The pause after a turn of work, as a multiple of that turn's duration."""
 MAX_TURN_NS = 20_000_000

@@ -17,8 +17,6 @@ of a failure by at most `MAX_EXTENSION_NS`. Only the time that one turn has take
 above that, and only until `MAX_EXTENSION_NS` after the turn's last notice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.runtime.timers import TimerId, TimerQueue

@@ -1,7 +1,5 @@
 """The output of one event loop iteration: the I/O that a `Host` asks its driver to perform."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The leader invites the replicas, proposes a marker entry once they are ready, an
 need not stay leader: replicas that have applied the same marker have applied the same log before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.node.groups.local import LogReplicaBase

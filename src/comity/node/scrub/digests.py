@@ -4,8 +4,6 @@ A replica heeds only a marker that it has been invited to, so replaying the log 
 when the queries stop, because its view keeps the engine from reclaiming space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

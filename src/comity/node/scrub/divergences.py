@@ -1,7 +1,5 @@
 """Remembers the differences between replicas beyond their repair, because a backup may have copied them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The scrub's pass over this node's files: those that a start needs, the storage engine's, and the WAL's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Literal, NamedTuple, Protocol

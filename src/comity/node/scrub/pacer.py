@@ -3,8 +3,6 @@
 As storage jobs, the slices never overlap with a recovery or the closing of the engine.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The steps of FT.AGGREGATE and FT.CURSOR READ; see `comity.store.search.aggregation`."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from functools import partial
 from typing import cast

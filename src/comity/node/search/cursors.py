@@ -1,7 +1,5 @@
 """The cursors of FT.AGGREGATE. Each lives in the memory of one node, and belongs to a user."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Applies a client's changes of indexes and aliases to the catalogue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

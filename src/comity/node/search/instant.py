@@ -7,8 +7,6 @@ If one has changed, the same check is made on snapshots, which take a moment how
 the query starts again on those. If writes disturb that too, they are held back until it has succeeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from typing import cast
 

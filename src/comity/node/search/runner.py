@@ -10,8 +10,6 @@ of those it would never answer, so after a few generations of them a query has n
 FT.INFO and a weak read stop waiting instead, and miss only transactions that were prepared after they began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

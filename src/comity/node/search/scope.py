@@ -1,7 +1,5 @@
 """Finds an index, checks that a client may use it, and lists the shards that own its keys."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The interface of search for the rest of a node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.node.control.index_activation import IndexActivation

@@ -1,7 +1,5 @@
 """What CONFIG and INFO show of search, under the names of Redis 8."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

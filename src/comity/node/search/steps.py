@@ -4,8 +4,6 @@ Each is a generator that yields a `Round`, receives the shards' answers, and fin
 reply. It knows nothing of failures or migrations: `runner` starts it anew if the shards change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol, cast

@@ -1,7 +1,5 @@
 """Explains why this node has no status from a member."""
 
-from __future__ import annotations
-
 from comity.keyspaces.shut_out import names_lost_state
 from comity.node.groups.peers import Peers
 from comity.observe.absence import AWAY, UNLINKED, WITHOUT_DATA, Absence

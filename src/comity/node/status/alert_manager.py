@@ -6,8 +6,6 @@ A new leader therefore continues where the previous one stopped, and at worst re
 node raises the alert for a missing leader, and its `AvailabilityAlert`, by itself.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The notifications that not every destination has accepted yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

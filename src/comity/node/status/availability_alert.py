@@ -3,8 +3,6 @@
 Each node raises it by itself, because the usual cause is the loss of the majority that stores other alerts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Peers are polled only on demand. A query triggers rate-limited status requests a
 responses, so the first answer is less complete than later ones.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

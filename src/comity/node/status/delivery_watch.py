@@ -9,8 +9,6 @@ until it goes unanswered. Checks are counted instead of time, so that a paused p
 catch up. Nothing runs while no client waits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

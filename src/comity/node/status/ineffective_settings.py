@@ -3,8 +3,6 @@
 `KEYSPACE EXPLAIN`, `comity doctor` and the alert `setting-ineffective` all report what this module finds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue

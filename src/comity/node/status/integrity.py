@@ -1,7 +1,5 @@
 """Turns the state of the scrub and of repairs into what an operator sees: a summary and the largest keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import nlargest

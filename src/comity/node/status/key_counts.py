@@ -4,8 +4,6 @@ A replica with a log knows its count. Its leader reports that to the nodes witho
 a log has to walk its keys, so INFO starts a DBSIZE in the background, and shows the last result.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The node's readiness check, and the data that `comity status` shows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

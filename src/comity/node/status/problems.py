@@ -4,8 +4,6 @@ Most come from the alert rules, which are evaluated here at once and without a m
 conditions for which no alert can be stored, or none is wanted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Removes from the cluster status the keys and values that its reader could not get with other commands."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

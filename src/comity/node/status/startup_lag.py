@@ -9,8 +9,6 @@ nor is a group that is created later. And a group from which nothing can be lear
 is excused for as long as that lasts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import GroupSpec

@@ -5,8 +5,6 @@ from an outage of the whole cluster, in which a close only does harm: Celery, fo
 it waits well beyond an election, and keeps the clients that come back, because those have no better node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

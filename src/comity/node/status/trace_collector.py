@@ -1,7 +1,5 @@
 """Collects the spans of one trace from all nodes, on demand."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -5,8 +5,6 @@ Nothing that an unauthenticated peer says can be trusted, so no node stops, and 
 side has the data that matters. The advice therefore keeps the data of both.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from comity.formats.handshake import find_key_conflicts

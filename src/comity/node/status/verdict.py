@@ -1,7 +1,5 @@
 """Sums up a cluster's health: one line for the whole, one for each area, and the list of problems."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ and looks like one of formats 2 to 7: only its WAL segment tells them apart. The
 so a follower that receives it late, or a restore that replays it, applies it as the other replicas did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

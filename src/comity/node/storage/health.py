@@ -10,8 +10,6 @@ reads of log-replicated groups. If only the reserve is in use, it also serves re
 accepts commands that remove data.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

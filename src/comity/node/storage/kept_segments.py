@@ -5,8 +5,6 @@ limits and looks at the list of files. The methods that block run on the I/O dri
 that list through the atomic operations of a deque.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ therefore shows it the same number for ever, however long it runs and however of
 A change causes no write of its own. It is stored with the next frame. See `node.control.old_copies`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

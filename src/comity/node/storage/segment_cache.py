@@ -7,8 +7,6 @@ readers, and none of them waits for another. One that falls too far behind reads
 The cache does not judge records: they include entries that were later replaced.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The base class of the components that make up the stages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter

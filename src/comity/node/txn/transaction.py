@@ -1,7 +1,5 @@
 """The state that a transaction keeps through all its stages and attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 

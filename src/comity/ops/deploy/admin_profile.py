@@ -1,7 +1,5 @@
 """Keeps the operator's profile in step with a deployment."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 `comity certs` and earlier releases. Nothing else derives members or backups from the directory's files.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

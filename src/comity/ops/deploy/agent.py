@@ -1,7 +1,5 @@
 """Calls the functions of `agent_program` on a host."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractContextManager
 from importlib.resources import files

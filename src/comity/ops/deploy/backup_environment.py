@@ -4,8 +4,6 @@ systemd ignores an assignment that it does not understand, such as a shell's `ex
 the whole of it to the journal. No such line may reach a host.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

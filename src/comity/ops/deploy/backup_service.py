@@ -1,7 +1,5 @@
 """Starts or changes the backup, and puts back its former state if the change fails."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

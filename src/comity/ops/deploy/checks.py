@@ -1,7 +1,5 @@
 """The checks before a task changes a host. Each raises `CommandError`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 

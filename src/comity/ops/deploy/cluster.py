@@ -1,7 +1,5 @@
 """The running cluster of a deployment: its state, the guard for its majority, and the waits."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

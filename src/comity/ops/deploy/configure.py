@@ -1,7 +1,5 @@
 """`comity deploy configure` and `restart`: restart the nodes, with other settings or with the same."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A cluster that the installers have set up: its PKI directory, its nodes and their hosts."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterable, Iterator, Sequence

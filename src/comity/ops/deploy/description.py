@@ -1,7 +1,5 @@
 """What a deployment should be, and the rule by which two copies of that become one."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable
 from typing import Any

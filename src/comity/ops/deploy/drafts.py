@@ -1,7 +1,5 @@
 """Lets a task plan on a copy of the deployment, which takes effect only once the operator has agreed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy, deepcopy
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tells the nodes what the description expects of them. See `comity.server.expectations`."""
 
-from __future__ import annotations
-
 from comity.ops.deploy.host import Host
 from comity.ops.hosts.layout import Service
 from comity.server.expectations import EXPECT_BACKUP_FILE, EXPECT_DATA_FILE

@@ -1,7 +1,5 @@
 """Says what is wrong with each server that does not serve, and which step puts it right."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum

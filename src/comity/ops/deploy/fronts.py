@@ -4,8 +4,6 @@ systemd starts, stops and restarts a front with that node, and the node's instal
 front stores nothing, so a task only has to end with `plan_update`, which supplies whatever a host lacks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

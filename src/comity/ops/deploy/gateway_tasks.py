@@ -1,7 +1,5 @@
 """`comity deploy add --gateway`, and `replace` and `remove` for a gateway. None of them changes a vote."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """How every task treats gateways. Their machines come and go, so none of them holds up a task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Runs scripts on a host as root, over the system's `ssh`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`comity deploy install`: create a cluster, or complete one with its backup and its profile."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path

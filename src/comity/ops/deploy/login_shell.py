@@ -5,8 +5,6 @@ around one line without `!` or a doubled backslash, so all else travels as octal
 command's output lies between two markers. Its exit code follows the second.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """`comity deploy add`, `replace` and `remove` for servers. `gateway_tasks` has those for gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial

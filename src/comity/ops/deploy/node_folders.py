@@ -1,7 +1,5 @@
 """Brings a node's folder up to date before its installer runs: certificate, settings and master key."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Reads and edits the settings on a node's host, which belong to the operator."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Corrects the description by what the hosts have. An operator's changes there always prevail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The nodes raise their data once they have met, so the way back is a copy of each
 decodes the status of an old node, apart from its format.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import closing, suppress

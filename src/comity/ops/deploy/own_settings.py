@@ -1,7 +1,5 @@
 """The settings that an operator has given a node, in the form in which the description records them."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

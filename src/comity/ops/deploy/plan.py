@@ -1,7 +1,5 @@
 """Shows the steps of a task, asks before one that loses data, and runs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, NoReturn

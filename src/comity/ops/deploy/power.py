@@ -6,8 +6,6 @@ nothing: it needs no absent member, works on a standby, and ends by itself if th
 stay enabled, so the cluster returns with the power, even if the administration machine does not.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -9,8 +9,6 @@ A switch replaces only the link. No environment that works is ever changed or mo
 created by hand in /opt/comity, because a running process imports modules long after its start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

@@ -1,7 +1,5 @@
 """`comity deploy rebuild`: the steps of `comity rebuild`, done from the administration machine."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path

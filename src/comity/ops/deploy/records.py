@@ -1,7 +1,5 @@
 """Keeps the copies of the description in step, before and after each task."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import time

@@ -1,7 +1,5 @@
 """`comity deploy renew`: renew certificates, and deliver them and the revocation list to the nodes."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from functools import partial

@@ -1,7 +1,5 @@
 """Decides which members are gateways. All others are servers, and tasks promote only those."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from comity.keyspaces.catalogue import DEFAULT

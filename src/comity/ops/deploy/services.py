@@ -1,7 +1,5 @@
 """The steps that several tasks share: programs, certificates, the backup, and removing a service."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Changes settings in the text of a TOML file, and keeps its other lines and its comments."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping, MutableMapping, Sequence

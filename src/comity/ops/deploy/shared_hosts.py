@@ -1,7 +1,5 @@
 """What `comity deploy install` adds for several nodes on each host: shards, and how to reach them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from functools import partial

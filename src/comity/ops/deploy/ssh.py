@@ -1,7 +1,5 @@
 """The options of the system's `ssh`: its aliases, and one login for all of this process's calls to a host."""
 
-from __future__ import annotations
-
 import atexit
 import hashlib
 import ipaddress

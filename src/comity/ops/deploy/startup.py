@@ -1,7 +1,5 @@
 """Finds out whether a node can start: before it is stopped, and while it starts."""
 
-from __future__ import annotations
-
 from importlib.resources import files
 
 from comity.ops.deploy.deployment import Deployment, Node

@@ -1,7 +1,5 @@
 """The members of a running cluster and their hosts, as a task finds them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.ops.deploy.checks import check_directory, check_host

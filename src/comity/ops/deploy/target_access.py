@@ -3,8 +3,6 @@
 The host only moves bytes, so it may run any release. This machine encrypts and authenticates them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tries a backup's target before a task relies on it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Settings can name commands, so the backup's key authenticates both.
 """
 
-from __future__ import annotations
-
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
 from comity.backup.lineage import Link, read_generation

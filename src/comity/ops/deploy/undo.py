@@ -5,8 +5,6 @@ the operator has seen. The cluster cannot tell a finished undo from one that has
 one leaves a file in `FINISHED_FOLDER`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress

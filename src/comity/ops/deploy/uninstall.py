@@ -1,7 +1,5 @@
 """`comity deploy uninstall`: stop all services for good, and move their files aside."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.ops.backup_control import RECOVERY_POINT_TIMEOUT_S

@@ -1,7 +1,5 @@
 """`comity deploy upgrade` and `rollback`: restart the services with another program, one node at a time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

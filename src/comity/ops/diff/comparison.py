@@ -4,8 +4,6 @@ A key that seems to differ is read again after a pause. It is reported as differ
 same on both sides meanwhile, and as unknown if it keeps changing.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections import deque

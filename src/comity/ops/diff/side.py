@@ -1,7 +1,5 @@
 """One of the two servers of a comparison. It is read as an import reads its source, but without DUMP."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """What `comity doctor` says about a live cluster: its verdict, and how this machine gets along with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from comity.node.runtime.alert_rules import RULES

@@ -1,7 +1,5 @@
 """Says what encryption at rest protects, which depends on where each node's master key lies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from comity.node.status.survey import name_nodes

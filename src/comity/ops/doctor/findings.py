@@ -1,7 +1,5 @@
 """The result type of the checks of `comity doctor`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 FINE, WARNING, PROBLEM = "ok", "warning", "problem"

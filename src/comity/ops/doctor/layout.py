@@ -1,7 +1,5 @@
 """Advice on keyspaces with more shards or replicas than help. It is no part of the verdict on health."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The checks of this machine and its data directories. They need no running node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

@@ -1,7 +1,5 @@
 """Encodes the data of a recovery point as an RDB file, in parts of bounded size."""
 
-from __future__ import annotations
-
 import gzip
 import secrets
 from collections import Counter

@@ -4,8 +4,6 @@ A recovery point is a state of the cluster that a backup can restore. It is buil
 replication group and the log entries that follow it.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The procedure of `comity export`, which reads the cluster through its Redis ports."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a follower does besides sending keys if its source is comity: definitions, and a standby's role."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from functools import partial

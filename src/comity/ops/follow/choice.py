@@ -1,7 +1,5 @@
 """Chooses how to follow a source, and how to lift a server's write block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The write block of a comity cluster, which lasts until it is lifted, also across restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A marker file protects only on its own machine, and recognizes servers by their 
 restarts the import may do so anywhere, and passes `--replace-all` every time.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -4,8 +4,6 @@ After a value has been copied whole, a `Journal` records its edits in the local 
 them into ordinary commands. Whenever anything is in doubt, the value is copied whole again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

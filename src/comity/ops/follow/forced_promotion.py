@@ -1,7 +1,5 @@
 """Looks for signs that a standby's primary is not lost, before a promotion without the follower."""
 
-from __future__ import annotations
-
 import time
 
 from comity.ops.errors import CommandError

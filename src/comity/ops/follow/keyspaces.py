@@ -1,7 +1,5 @@
 """Gives a comity destination the keyspaces of its source's catalogue."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

@@ -6,8 +6,6 @@ were made after the cutover. A standby needs no such marker, because its nodes r
 See `cutover_record` for what protects a destination from other machines.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

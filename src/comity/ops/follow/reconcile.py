@@ -1,7 +1,5 @@
 """Makes the selected keys of a destination's database equal to the local copy, in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.ops.follow.sender import Sender, is_alive, small_payload

@@ -10,8 +10,6 @@ Some servers accept the setting without enforcing it. So each master must reject
 both as a command and in a script.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """What an operator asks of a running follower, and what the follower tells about itself."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple

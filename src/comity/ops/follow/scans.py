@@ -4,8 +4,6 @@ Keyspace notifications, where permitted, bring most changes sooner. They omit so
 copy current, and a cutover needs a final one.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 import time

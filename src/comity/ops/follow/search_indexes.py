@@ -1,7 +1,5 @@
 """Keeps the destination's search indexes equal to those of a Redis or Valkey source."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

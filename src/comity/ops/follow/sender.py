@@ -1,7 +1,5 @@
 """Sends the current values of keys, and the function libraries, from the local copy to the destination."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """What a follower needs from its source: a local copy of the data, and the keys that changed in it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import merge

@@ -1,7 +1,5 @@
 """Tells a primary which format its standby has, so that the primary does not finalize an upgrade first."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Writes the folder that installs the continuous backup. It has none of the nodes' keys."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Creates a PKI directory with the folders of a new cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Where the installers put the nodes, the backup and the etcd front on a host."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

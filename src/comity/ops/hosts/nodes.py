@@ -3,8 +3,6 @@
 They share a folder with the node's certificate, so a renewal or a revocation needs no second copy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Fills in the installer and the units, and quotes users' text for each kind of file."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from importlib.resources import files

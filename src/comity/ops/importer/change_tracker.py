@@ -1,7 +1,5 @@
 """Learns from keyspace notifications which keys change on a source, so that a pass need not read them all."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """The keyspaces of a comity source: creating them on the destination, and finding all their keys."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

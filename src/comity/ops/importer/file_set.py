@@ -1,7 +1,5 @@
 """Finds and reads the files of an import: one RDB file or AOF, or those that an AOF's manifest lists."""
 
-from __future__ import annotations
-
 import gzip
 import re
 import zlib

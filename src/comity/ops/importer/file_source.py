@@ -4,8 +4,6 @@ Before the first key is written, RDB data is verified and an AOF is replayed in 
 value may still be found later.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -5,8 +5,6 @@ they have no key in common, if the destination has every key with the source's v
 that was interrupted, and the keys that have arrived are unchanged.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Another server lists them in an order that is random to comity. Once the value o
 element would then cost the read and the write of a whole page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 

@@ -5,8 +5,6 @@ writes a marker key to the destination, and looks for it in the source. The serv
 that is not possible.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

@@ -4,8 +4,6 @@ A key that the destination lacks was either never imported or deleted since. The
 whether the last import has finished, and has the hashes of a few keys from each one that has.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Copies batches of keys from a running source, skipping those that are unchanged since their copy."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

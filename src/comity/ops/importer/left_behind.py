@@ -3,8 +3,6 @@
 An import copies none of them. The destination has its own users, and a setting may not suit it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple

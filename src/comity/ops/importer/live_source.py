@@ -4,8 +4,6 @@ The import copies in passes, and ends when a scan of all keys finds no change wh
 notifications only shorten the passes in between, so the result does not depend on them.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Small values are passed in runs or as DUMP payloads, and large ones and hashes with field TTLs as commands.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain

@@ -3,8 +3,6 @@
 Only a scan finds every change. The one-off import and the follower of a source without PSYNC both use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import islice

@@ -4,8 +4,6 @@ Replies that wait to be sent count towards `maxmemory`, and a server builds the 
 before it sends the first. So a pipeline may ask for only `FLIGHT_BYTES`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

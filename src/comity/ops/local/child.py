@@ -1,7 +1,5 @@
 """The child node processes of `comity up`, and detection of the exit of its own parent process."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

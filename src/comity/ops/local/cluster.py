@@ -1,7 +1,5 @@
 """Starts, supervises and stops the nodes of `comity up`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -9,8 +9,6 @@ DATA/up.front   the same for the etcd fronts
 DATA/before-*/  the nodes' directories from before this version raised their format
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """The etcd fronts of `comity up --etcd`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Copies a local cluster whose data is below the floor, because its start raises that data for good."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that a local cluster's data directories and ports are free before its nodes start."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

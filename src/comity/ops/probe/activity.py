@@ -1,7 +1,5 @@
 """Decides whether a cluster is idle, so that the probe can slow down."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.ops.node_status import NodeStatus

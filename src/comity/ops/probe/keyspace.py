@@ -1,7 +1,5 @@
 """Probes one keyspace: reads and writes a few keys through several nodes, and checks the history."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import deque

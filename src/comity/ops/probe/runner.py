@@ -1,7 +1,5 @@
 """Schedules the probes of all keyspaces at a given rate, and reports their verdicts to the nodes."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

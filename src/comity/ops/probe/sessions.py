@@ -1,7 +1,5 @@
 """The probe's client connections, which distinguish definite failures from unknown outcomes."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decides the next step of a rebuild from a snapshot of the cluster's status. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

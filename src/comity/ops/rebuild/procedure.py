@@ -3,8 +3,6 @@
 Each step is derived from the cluster's current state, so an interrupted rebuild can be resumed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """A restore takes over or omits the keyspaces in external backends, whose keys are in no backup."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Compares the keys of a restored image with those of a running cluster, and makes them equal."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reads a cluster's destructive commands, so that a restore notices those that run beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

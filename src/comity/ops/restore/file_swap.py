@@ -5,8 +5,6 @@ last, so that no node starts on a mix of old and new files. The name of the new 
 the files around it are old or new.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The destination of a restore into a running cluster: a new named keyspace, or an empty database."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The data directory of a configured node, as the destination of `comity restore --config`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

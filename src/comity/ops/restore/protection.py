@@ -1,7 +1,5 @@
 """Refuses a destination that would protect restored data less than its source did."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from comity.backup.archive import Archive

@@ -1,7 +1,5 @@
 """Recovers from permanent loss of quorum by building a single-node cluster from the surviving nodes' data."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence

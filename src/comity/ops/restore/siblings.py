@@ -1,7 +1,5 @@
 """Restores the older siblings of keys into a running cluster, as the concurrent writes that they were."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing

@@ -4,8 +4,6 @@ The restore writes only the keys that differ, with ordinary commands. So it need
 can be repeated after an interruption. It succeeds only if a last comparison finds no difference.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping

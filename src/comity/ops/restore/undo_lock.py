@@ -5,8 +5,6 @@ restores, at least one sees the other. The lock stores nothing, so a flush does 
 when its process is killed.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

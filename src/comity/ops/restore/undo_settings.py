@@ -1,7 +1,5 @@
 """The settings that a restore in place brings back, and the memory limit that its keys must fit."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Keeps a restore from giving back access that was taken away after its recovery point."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Collection, Mapping
 from contextlib import suppress

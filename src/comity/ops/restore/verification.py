@@ -1,7 +1,5 @@
 """Verifies a backup with a test restore."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.backup.bootstrap import bootstrap_cluster

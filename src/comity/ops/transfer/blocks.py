@@ -4,8 +4,6 @@ The shard map only saves work. A block whose keys have moved apart runs as a tra
 the keys of a rejected block are written one by one. That also finds out which of them cannot be written.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

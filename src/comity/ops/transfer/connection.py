@@ -1,7 +1,5 @@
 """A connection for bulk transfers, which returns raw replies and treats error replies as values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A cluster's own CA identifies nodes by ID, and they may be reached at any addres
 public CA, which signs certificates for anyone.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tells whether the destination has given values. Each type's `Digest` defines what is equal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds out whether the destination has evicted keys during an import."""
 
-from __future__ import annotations
-
 import time
 from itertools import groupby, islice
 

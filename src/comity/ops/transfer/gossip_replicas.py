@@ -4,8 +4,6 @@ A node lists only its own keys of a `gossip` keyspace, and DEL removes only the 
 every other node is asked directly. One that does not answer is reported, and does not stop the import.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any

@@ -3,8 +3,6 @@
 SQLite creates that file with mode 0600 and removes its name at once. The keys in it are encrypted.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A server rejects a payload whose footer names a newer RDB version than its own, 
 type. Redis 7.0 also lacks the type that Redis 7.2 introduced, which adds an active time to each consumer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.store.rdb.file_reader import FileReader

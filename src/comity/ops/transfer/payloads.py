@@ -1,7 +1,5 @@
 """Decodes DUMP payloads for an import, and raises `FormatError` for a malformed one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 

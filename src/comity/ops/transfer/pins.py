@@ -3,8 +3,6 @@
 The nodes enforce that. Where they cannot, the transfer looks for a swap afterwards.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

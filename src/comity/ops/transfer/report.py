@@ -1,7 +1,5 @@
 """The result of an import: how many keys arrived, and what did not."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from itertools import starmap

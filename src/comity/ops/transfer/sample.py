@@ -1,7 +1,5 @@
 """A random sample of the small values that were sent whole, which the import reads back."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 

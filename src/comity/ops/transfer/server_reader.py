@@ -1,7 +1,5 @@
 """The part of a `Source` that is the same for every server."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from typing import Any

@@ -3,8 +3,6 @@
 A question that the source denies or fails has an unknown answer. It is asked in another way, or reported.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """What a copy of a comity cluster would lack of its data or protection, and the options that accept that."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An encrypted queue of bytes on disk. One thread may fill it while another reads it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

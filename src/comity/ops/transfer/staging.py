@@ -5,8 +5,6 @@ probe's keys, which listings, counts and backups leave out. It has a TTL, in cas
 Redis does not hide the name, so the next follower deletes it there.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from functools import cache, lru_cache

@@ -1,7 +1,5 @@
 """Stores a follower's lists on the standby, where `comity promote --force` finds them after it has died."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cache

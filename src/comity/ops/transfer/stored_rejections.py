@@ -1,7 +1,5 @@
 """Keeps a follower's first rejections on the standby, so that a forced promotion can say what is missing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -1,7 +1,5 @@
 """The destination of an import or a restore. It writes and compares keys, and reports those that fail."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

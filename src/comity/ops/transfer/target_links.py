@@ -5,8 +5,6 @@ before anything else is sent. On Redis, its connection is killed. On comity, whe
 way between nodes, it carries `CLIENT ONCE` and is repeated until the cluster has decided it.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence

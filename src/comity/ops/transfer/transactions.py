@@ -1,7 +1,5 @@
 """MULTI, some commands and EXEC as one request, which is routed, fenced and repeated like a command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any

@@ -4,8 +4,6 @@ A key is listed before its first part is sent, and until its value is whole. A s
 the list on the standby, where `comity promote --force` finds it after the follower has died.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Sends an import's writes in order, in pipelines, and repeats those that failed for a transient reason."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tendermint: a log that tolerates f Byzantine replicas out of 3f+1 (Buchman, Kwon & Milosevic 2018)."""
 
-from __future__ import annotations
-
 from comity.protocols.byzantine.core import ByzantineCore
 from comity.protocols.byzantine.guarantees import promise
 from comity.protocols.byzantine.messages import CODEC

@@ -3,8 +3,6 @@
 Each record names its height, so recovery tolerates duplicates and any order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

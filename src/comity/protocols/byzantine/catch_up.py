@@ -1,7 +1,5 @@
 """Catch-up between replicas at different heights, by sending the missing commit certificates."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The metadata group cannot change it. A new version takes effect once the keyspac
 charter file holds all versions, oldest first.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import pairwise

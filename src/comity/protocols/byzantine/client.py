@@ -4,8 +4,6 @@ It signs each request, sends it to all replicas, and accepts a reply once f+1 ha
 go through consensus like writes.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -3,8 +3,6 @@
 "Line N" refers to algorithm 1 of Buchman, Kwon & Milosevic (2018).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Literal
 

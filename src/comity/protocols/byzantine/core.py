@@ -1,7 +1,5 @@
 """One replica of a Byzantine keyspace. It feeds requests to `Consensus`, and applies the blocks decided."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The consistency and availability guarantees of a Byzantine keyspace."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.byzantine.charter import max_faulty_of, quorum_of

@@ -1,7 +1,5 @@
 """The consensus state of one Tendermint height: proposals, votes and certificates."""
 
-from __future__ import annotations
-
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.messages import (
     NIL,

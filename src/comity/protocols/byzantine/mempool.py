@@ -1,7 +1,5 @@
 """Requests waiting for a block, queued per source replica so that no source can starve another."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import chain, zip_longest

@@ -1,7 +1,5 @@
 """Tendermint's messages and their codec. Trust comes from signatures, not from the peer connection."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The options of a Byzantine keyspace, which its charter fixes for all replicas."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.units import MIB, MILLISECOND_NS

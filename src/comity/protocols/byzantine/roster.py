@@ -1,7 +1,5 @@
 """A replica's place in a Byzantine keyspace: the charter in force, and the peers that follow from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.protocols.byzantine import signatures

@@ -1,7 +1,5 @@
 """Ed25519 signatures (RFC 8032), which are deterministic. Private and public keys are 32 bytes each."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Simulation profiles and diagram styles for Tendermint."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 TRIALS = (SimProfile(special=True),)

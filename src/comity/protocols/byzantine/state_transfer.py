@@ -5,8 +5,6 @@ the same height and sign the digests of its chunks. The receiver trusts a list t
 verifies each chunk against it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

@@ -3,8 +3,6 @@
 See van Renesse & Schneider, OSDI 2004, and Terrace & Freedman, USENIX ATC 2009.
 """
 
-from __future__ import annotations
-
 from comity.protocols.chain.core import ChainCore
 from comity.protocols.chain.guarantees import promise
 from comity.protocols.chain.messages import CODEC

@@ -3,8 +3,6 @@
 The tail commits what it has stored. The commit index then travels up the chain in acknowledgements.
 """
 
-from __future__ import annotations
-
 from comity.protocols.chain.messages import AppendReply
 from comity.protocols.chain.position import Chain
 from comity.replica.logged import IncomingSnapshot, Replicator

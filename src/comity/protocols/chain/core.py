@@ -1,7 +1,5 @@
 """One replica in a chain: its views, and the flow of entries. README.md maps the papers' rules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The consistency and availability guarantees of chain replication."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.protocols.chain.options import LEASE, ChainOptions

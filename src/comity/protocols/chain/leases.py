@@ -9,8 +9,6 @@ A replica that adopts a view without some node neither forwards nor commits unti
 expired (`fence_ns`). README.md has the proof.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.protocols.chain.messages import Echo, Heartbeat

@@ -4,8 +4,6 @@ Every message starts with the sender's epoch, which is the fencing token. The sh
 `comity.replica.logged.messages`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

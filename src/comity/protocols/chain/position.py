@@ -1,7 +1,5 @@
 """A chain's current view, and a replica's role and neighbours in it."""
 
-from __future__ import annotations
-
 import enum
 from functools import lru_cache
 

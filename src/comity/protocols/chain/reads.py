@@ -4,8 +4,6 @@ A clean replica with a lease reads locally. Otherwise a version query asks other
 One query covers a whole batch of reads. Reads that arrive while it is in flight wait for the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

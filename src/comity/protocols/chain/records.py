@@ -1,7 +1,5 @@
 """A chain's WAL records and crash recovery. Log entry records are in `comity.replica.logged.recovery`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

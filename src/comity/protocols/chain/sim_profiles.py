@@ -1,7 +1,5 @@
 """Simulation profiles for chain replication."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import SimProfile
 
 TRIALS = (

@@ -1,7 +1,5 @@
 """Keyspaces stored in an external backend, with commands executed by read and compare-and-set."""
 
-from __future__ import annotations
-
 from comity.protocols.engine.core import EngineCore
 from comity.protocols.engine.guarantees import promise
 from comity.protocols.engine.options import EngineOptions

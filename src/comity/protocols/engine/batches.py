@@ -1,7 +1,5 @@
 """The commands that wait for a backend, and their division into batches that share its calls."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple

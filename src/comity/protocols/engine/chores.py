@@ -1,7 +1,5 @@
 """Marks the backend calls for which no client waits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

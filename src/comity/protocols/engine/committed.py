@@ -1,7 +1,5 @@
 """An optional result of `TransactionalEngine.commit`, which tells the version of the rows that it wrote."""
 
-from __future__ import annotations
-
 
 class Committed(list[bytes]):
     """The empty list that stands for success, with the `version` that all written rows now have.

@@ -8,8 +8,6 @@ Every driver implements `Engine`, which is enough for commands on one key. Trans
 on several keys need a `TransactionalEngine`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, cast

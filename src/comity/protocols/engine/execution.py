@@ -1,7 +1,5 @@
 """The interface through which the core runs commands on a backend's rows, without knowing either format."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from operator import itemgetter

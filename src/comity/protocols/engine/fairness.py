@@ -5,8 +5,6 @@ those keys, and then leaves them alone for that long. Nothing has to be released
 guarantee depends on the row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple

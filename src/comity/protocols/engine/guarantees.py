@@ -1,7 +1,5 @@
 """The guarantees of a keyspace in an external backend, which are at most those of the backend."""
 
-from __future__ import annotations
-
 from comity.protocols.engine.options import EngineOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE

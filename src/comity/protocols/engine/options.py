@@ -1,7 +1,5 @@
 """The options of a keyspace in an external backend."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

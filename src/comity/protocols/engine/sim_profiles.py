@@ -1,7 +1,5 @@
 """Simulation profiles for keyspaces in an external backend, which use a simulated one."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import SimProfile
 
 TRIALS = (

@@ -2,8 +2,6 @@
 partitioned.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.gossip.guarantees import promise
 from comity.protocols.gossip.messages import CODEC, keys_in

@@ -4,8 +4,6 @@ That peer needs every batch since its transfer began, from whichever replica it 
 in numbered blocks. Their index is only in memory, so a restart deletes them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from operator import itemgetter

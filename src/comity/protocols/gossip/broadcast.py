@@ -4,8 +4,6 @@ The writes of a turn are published as one batch that names its dependencies. A b
 of them, and is buffered until then.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.exchange import Exchange
 from comity.protocols.gossip.messages import Batch

@@ -1,7 +1,5 @@
 """Buffering of batches that arrived before their causal dependencies."""
 
-from __future__ import annotations
-
 from comity.protocols.gossip.messages import Batch
 from comity.protocols.gossip.vectors import Counts
 

@@ -1,7 +1,5 @@
 """A gossip replica's hybrid logical clock, with plausibility checks on peers' timestamps and vectors."""
 
-from __future__ import annotations
-
 from comity.clocks import ClockDriftExceeded, HybridTime
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import CoreContext, within_reach

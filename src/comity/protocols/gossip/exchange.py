@@ -5,8 +5,6 @@ message. In periodic anti-entropy rounds, a replica sends its version vector to 
 that it lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The guarantees and costs of a gossip keyspace."""
 
-from __future__ import annotations
-
 from comity.protocols.gossip.options import GossipOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE, spelled

@@ -2,8 +2,6 @@
 received them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from heapq import merge

@@ -1,7 +1,5 @@
 """The wire message of gossip replication."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Options of a gossip keyspace."""
 
-from __future__ import annotations
-
 from comity.replica.options import Options
 from comity.units import KIB, MIB, MILLISECOND_NS
 

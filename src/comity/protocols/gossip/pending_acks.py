@@ -1,7 +1,5 @@
 """Client replies that wait for their turn's writes to become durable."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.protocols.gossip.vectors import Counts, dominates, encode_token, pointwise_max

@@ -1,7 +1,5 @@
 """The records that a gossip replica persists besides client keys."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.gossip.messages import Batch

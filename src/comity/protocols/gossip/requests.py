@@ -4,8 +4,6 @@ An operation first waits until the replica has everything that its session has s
 reply then waits until the data that it reveals is durable.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
 from comity.protocols.gossip.records import NODE_MASK

@@ -10,8 +10,6 @@ A new origin for every start would need no wait. But origins are never retired: 
 and session token, and in the counters that it has written.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.membership import Membership
 from comity.replica import NEVER, NodeId
 from comity.units import SECOND_NS

@@ -5,8 +5,6 @@ others still have their keys, but no version vector that describes them. One of 
 the state of the keyspace, and the others copy it.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.membership import Membership
 from comity.protocols.gossip.states import States
 

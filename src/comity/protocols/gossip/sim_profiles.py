@@ -1,7 +1,5 @@
 """Simulation profiles and diagram styles for gossip replication."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 CAUSAL_PROFILE = SimProfile(levels=("causal",))

@@ -6,8 +6,6 @@ writes known to that peer may still be in flight. So a report (a version vector)
 writes have been delivered here too, and only in the current view.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.records import Bookkeeping

@@ -5,8 +5,6 @@ commits them all. They are then merged in the background, and those of a key bef
 clients see them appear at once. Nothing is indexed in memory.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.gossip.records import (

@@ -1,7 +1,5 @@
 """The CRDT states of client keys, and tombstone collection."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from math import inf

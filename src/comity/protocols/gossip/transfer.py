@@ -12,8 +12,6 @@ A replica that is serving puts the chunks and those deltas into `Staging`, so it
 nothing if the source vanishes. Any other replica writes them straight to its keys.
 """
 
-from __future__ import annotations
-
 from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.membership import Peer
 from comity.protocols.gossip.messages import Batch, Cells

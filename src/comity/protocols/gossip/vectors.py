@@ -4,8 +4,6 @@
 them as sorted pairs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 

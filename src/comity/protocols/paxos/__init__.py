@@ -1,7 +1,5 @@
 """Paxos: a leaderless linearizable register per key (CASPaxos, Rystsov 2018; Lamport 2001)."""
 
-from __future__ import annotations
-
 from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.paxos.guarantees import promise

@@ -4,8 +4,6 @@ An accept may also carry the prepare of the proposer's next ballot (Rystsov, "CA
 rules are pure functions: the caller must make the returned state durable before it replies.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.paxos.ballots import NONE, Ballot

@@ -3,8 +3,6 @@
 A request handler returns its responses, which are sent once this turn's write is durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import repeat
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Ballot numbers that are unique across proposers and restarts."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.replica import NodeId

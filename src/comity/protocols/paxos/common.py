@@ -1,7 +1,5 @@
 """The state shared by all components of a Paxos replica."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

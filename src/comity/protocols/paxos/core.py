@@ -1,7 +1,5 @@
 """The state machine of one CASPaxos replica. README.md maps the rules of the papers to methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from collections.abc import Collection as Nodes
 from itertools import groupby

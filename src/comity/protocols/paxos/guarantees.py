@@ -1,7 +1,5 @@
 """The consistency and availability guarantees of a CASPaxos keyspace."""
 
-from __future__ import annotations
-
 from comity.protocols.paxos.options import PaxosOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, LevelGuarantees, RoundTrips, counted, spelled

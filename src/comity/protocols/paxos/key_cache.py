@@ -1,7 +1,5 @@
 """A bounded cache of per-key values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The learner: a value is chosen once a quorum has accepted it in one ballot ("Paxos Made Simple", 2.3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from operator import countOf
 

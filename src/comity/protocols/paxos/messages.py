@@ -5,8 +5,6 @@ counter of a ballot; its node is the sender of the `Asks` or the receiver of the
 its receiver, so one object can be sent to several peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, repeat
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Per-keyspace options of CASPaxos."""
 
-from __future__ import annotations
-
 from comity.protocols.paxos.messages import MAX_KEYS
 from comity.replica.options import Options
 from comity.units import MIB, MILLISECOND_NS

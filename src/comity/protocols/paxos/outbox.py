@@ -1,7 +1,5 @@
 """Batching of a turn's Paxos requests and responses into as few messages per peer as possible."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import groupby, repeat

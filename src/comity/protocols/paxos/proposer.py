@@ -4,8 +4,6 @@ The caller picks the value: `value_to_propose` does so for single-decree Paxos, 
 value found in phase 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from operator import itemgetter
 

@@ -1,7 +1,5 @@
 """The proposer for all keys: the rounds that change a register (CASPaxos, section 2.2)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterable, Sequence
 

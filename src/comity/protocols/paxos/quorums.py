@@ -1,7 +1,5 @@
 """Paxos quorums: a majority of the view, and also of the outgoing nodes during a membership change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.replica import NodeId, View

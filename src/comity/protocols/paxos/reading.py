@@ -8,8 +8,6 @@ If the reports differ, a write may be in flight, so the read polls again and kee
 they stop changing or never agree, it falls back to an identity change: a round that rewrites the value.
 """
 
-from __future__ import annotations
-
 from comity.protocols.paxos.ballots import NONE, Ballot
 from comity.protocols.paxos.learner import PollingLearner
 from comity.protocols.paxos.messages import Peek, Peeked

@@ -5,8 +5,6 @@ all its registers chosen by such a joint quorum, by reading them and rewriting t
 the outgoing nodes are no longer needed.
 """
 
-from __future__ import annotations
-
 from comity.protocols.paxos.common import SETTLED_EPOCH_KEY, WIPING_EPOCH_KEY, SharedState, encode
 from comity.protocols.paxos.messages import Survey, Surveyed
 from comity.protocols.paxos.outbox import Outbox

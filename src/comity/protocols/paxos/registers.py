@@ -2,8 +2,6 @@
 mark).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.paxos.acceptor import Acceptance

@@ -4,8 +4,6 @@ A repair is an ordinary round that changes nothing. An offer carries no values, 
 back a deleted key.
 """
 
-from __future__ import annotations
-
 from comity.protocols.paxos.messages import Offer, Offered
 from comity.protocols.paxos.offers import OFFER_BYTES
 from comity.protocols.paxos.proposer_table import ProposerTable

@@ -5,8 +5,6 @@ its request's send time, so retransmitted and late requests also give samples. A
 the local clock, and a bogus echo can move an estimate only within limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 from comity.protocols.paxos.options import PaxosOptions

@@ -1,7 +1,5 @@
 """Simulation profiles and diagram styles for CASPaxos."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 DEFAULT_PROFILE = SimProfile(converges=False, kin=("paxos", "raft", "chain", "primary-backup"))

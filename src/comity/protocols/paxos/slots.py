@@ -1,7 +1,5 @@
 """A proposer's per-key state: waiting operations, the current ballot, and undecided attempts."""
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 

@@ -1,7 +1,5 @@
 """A timer queue for the components of a Paxos replica."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Sequence
 from typing import Protocol

@@ -5,8 +5,6 @@ session that has seen several keys always reads from a quorum. This gives all fo
 et al., 1994), also across keys.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import msgspec

@@ -10,8 +10,6 @@ The paper rejects delayed messages with per-proposer ages. Here a single floor s
 a ballot no higher than the tombstone's, because a higher promise would have prevented the erasure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.protocols.paxos.acceptor_table import AcceptorTable

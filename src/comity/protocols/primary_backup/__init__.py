@@ -1,7 +1,5 @@
 """Primary-backup replication with views from the metadata group (Alsberg & Day 1976; Vertical Paxos)."""
 
-from __future__ import annotations
-
 from comity.protocols.primary_backup.core import PrimaryBackupCore
 from comity.protocols.primary_backup.guarantees import promise
 from comity.protocols.primary_backup.messages import CODEC

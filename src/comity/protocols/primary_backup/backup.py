@@ -1,7 +1,5 @@
 """A backup: it stores and acknowledges the primary's entries, and asks the primary for read indexes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.protocols.primary_backup.histories import IncomingHistory

@@ -1,7 +1,5 @@
 """One primary-backup replica: its views, fencing and changes of role. README.md maps the papers' rules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The consistency and availability guarantees of primary-backup, in sync and async mode."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.protocols.primary_backup.options import EVERY, LEASE, PrimaryBackupOptions

@@ -6,8 +6,6 @@ durable. Otherwise a crash would leave a state machine behind the start of the l
 disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.protocols.primary_backup.messages import Append, AppendReply, InstallSnapshot, SnapshotReply

@@ -1,7 +1,5 @@
 """The promotion of joining nodes by a primary (state transfer in Vertical Paxos, 2009)."""
 
-from __future__ import annotations
-
 from comity.protocols.primary_backup.loss import LossTracker
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.view_state import ViewState

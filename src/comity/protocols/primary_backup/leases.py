@@ -3,8 +3,6 @@
 While a lease lasts, the grantor commits nothing in a view that excludes the holder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.protocols.primary_backup.options import LEASE, PrimaryBackupOptions

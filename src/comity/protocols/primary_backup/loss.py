@@ -1,7 +1,5 @@
 """Accounting of the entries that an async failover could lose."""
 
-from __future__ import annotations
-
 from comity.protocols.primary_backup.options import BEST, PrimaryBackupOptions
 from comity.replica.logged import DurableLog, Entry, Progress
 

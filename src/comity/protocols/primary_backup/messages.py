@@ -4,8 +4,6 @@ Every message starts with a term (see `terms`), whose epoch is the fencing token
 in `comity.replica.logged.messages`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import Codec

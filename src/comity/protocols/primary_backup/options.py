@@ -1,7 +1,5 @@
 """Per-keyspace options of primary-backup replication."""
 
-from __future__ import annotations
-
 from comity.replica.logged import MILLISECOND_NS, LogOptions
 
 SYNC = "sync"

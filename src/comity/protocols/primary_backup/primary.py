@@ -1,7 +1,5 @@
 """The primary: it orders the writes, commits them, and confirms for each read that it is still primary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

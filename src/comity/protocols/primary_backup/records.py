@@ -1,7 +1,5 @@
 """Primary-backup WAL records and crash recovery. Entry records are in `comity.replica.logged.recovery`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

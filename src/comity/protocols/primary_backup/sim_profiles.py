@@ -1,7 +1,5 @@
 """Simulation profiles for primary-backup replication."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import UPDATES, SimProfile
 
 ASYNC = SimProfile(

@@ -6,8 +6,6 @@ sending anything. The term is the ballot number of Vertical Paxos (Lamport, Malk
 records call it `reign`.
 """
 
-from __future__ import annotations
-
 START_BITS = 20
 """The number of low bits of a term that hold the start count."""
 MAX_START_COUNT = (1 << START_BITS) - 1

@@ -3,8 +3,6 @@
 After adopting a view, a replica rejects all older epochs, and sends nothing until the view is durable.
 """
 
-from __future__ import annotations
-
 import enum
 
 from comity.protocols.primary_backup.records import DurableState, hard_state_record

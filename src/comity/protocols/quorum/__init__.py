@@ -1,7 +1,5 @@
 """Leaderless replication with read and write quorums of N replicas (Dynamo, SOSP 2007; ABD, JACM 1995)."""
 
-from __future__ import annotations
-
 from comity.protocols.quorum.arithmetic import Promise, Quorums, quorum_promise, quorums_of
 from comity.protocols.quorum.core import QuorumCore
 from comity.protocols.quorum.guarantees import promise

@@ -13,8 +13,6 @@ it has completed a round with every new member under this view: all its data, ac
 or not, is then on the new members. The outgoing nodes may be removed when all of them have settled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

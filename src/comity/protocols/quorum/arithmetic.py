@@ -5,8 +5,6 @@ DeCandia and others, "Dynamo", SOSP 2007, 4.5 and 4.6 (sloppy quorums); Attiya, 
 Memory Robustly in Message-Passing Systems", JACM 1995 (a read writes its result back).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import EVENTUAL, LINEARIZABLE, SESSION

@@ -10,8 +10,6 @@ and writes back when needed. Everything a session has seen is therefore on a wri
 timestamp suffices as the session token, even if the session moves to another node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

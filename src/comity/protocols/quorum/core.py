@@ -1,7 +1,5 @@
 """One node of a quorum keyspace: its views, fencing and timers. README.md maps each rule to its method."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import reduce
 from typing import Any

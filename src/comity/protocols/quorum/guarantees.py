@@ -1,7 +1,5 @@
 """The guarantees and costs of a quorum keyspace, derived from N, R and W."""
 
-from __future__ import annotations
-
 from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums, quorum_promise, quorums_of
 from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees

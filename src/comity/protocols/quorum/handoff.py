@@ -5,8 +5,6 @@ deleted once it has persisted them. Strays (keys that a view change assigned to 
 the same way.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

@@ -1,7 +1,5 @@
 """Hints: writes kept for unreachable replicas (Dynamo 4.6). Durable, and bounded in number, size and age."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from itertools import islice
 

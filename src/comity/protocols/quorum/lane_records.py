@@ -4,8 +4,6 @@ A record is needed until no replica has its key, not even as a tombstone. New re
 needless ones, so that the number of records stays in proportion to the number of keys.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from comity.protocols.quorum.local_store import LocalStore

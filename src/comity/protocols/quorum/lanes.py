@@ -9,8 +9,6 @@ The node must know the last write of each lane. A replica has it in its own copy
 quorum may lack that write, has a second set of lanes, and records them on disk; see `lane_records.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.protocols.quorum.lane_records import LaneRecords

@@ -1,7 +1,5 @@
 """A replica's versioned values (copies), the Merkle trees over them, and validation of copies from peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Any

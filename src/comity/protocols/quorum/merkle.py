@@ -8,8 +8,6 @@ There is one tree per replica set (`Group`). Two nodes compare the trees of the 
 (Dynamo: "the key ranges that they host in common").
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.replica import NodeId

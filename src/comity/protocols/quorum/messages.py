@@ -5,8 +5,6 @@ exceed `sync_bytes`, or if only part of it must wait for fsync. Copies (a key's 
 their stored encoding. Every message carries the sender's view epoch.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Options of a quorum keyspace."""
 
-from __future__ import annotations
-
 from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS, SIBLINGS
 from comity.replica.options import Options
 from comity.units import MIB, MILLISECOND_NS, MINUTE_NS, SECOND_NS

@@ -1,7 +1,5 @@
 """Batching of a turn's outgoing requests and responses into as few messages as possible."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.protocols.quorum.messages import Answer, Ask, Store, Turn

@@ -1,7 +1,5 @@
 """The query and store phases of coordinated operations, and their retransmission timers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

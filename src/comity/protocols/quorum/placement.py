@@ -5,8 +5,6 @@ each key, and the n heaviest nodes replicate it. Adding or removing a node chang
 it. Sloppy quorums use the nodes after the first n as fallbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from xxhash import xxh3_64_intdigest

@@ -1,7 +1,5 @@
 """Read repair (Dynamo 5): after a read, send the newest copy to the replicas that returned an older one."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 

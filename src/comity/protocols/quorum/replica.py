@@ -1,7 +1,5 @@
 """The replica role: it serves the queries and stores of coordinators, including its own node's."""
 
-from __future__ import annotations
-
 from comity.protocols.quorum.handoff import Handoff
 from comity.protocols.quorum.messages import Answer, Store, Turn
 from comity.protocols.quorum.versions import EMPTY_COPY, decode_copy, encode_copy

@@ -1,7 +1,5 @@
 """Simulation profiles and diagram styles for quorum replication."""
 
-from __future__ import annotations
-
 from comity.replica.sim_profiles import DiagramStyle, SimProfile
 
 REMOVALS = (("set", 30), ("get", 35), ("delete", 35))

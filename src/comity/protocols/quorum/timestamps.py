@@ -5,8 +5,6 @@ during a restart, two writes could get the same tag. So timestamps stay below a 
 before any of them leaves the node, and allocation resumes above it after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.clocks.hybrid import TICK_NS

@@ -10,8 +10,6 @@ coordinator's write supersedes all its earlier writes to the key, so only its la
 not, the coordinator writes under another ID; see `lanes.py`.
 """
 
-from __future__ import annotations
-
 import abc
 import struct
 from collections.abc import Callable

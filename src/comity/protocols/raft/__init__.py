@@ -1,7 +1,5 @@
 """Raft: a replicated log with one leader (Ongaro & Ousterhout 2014; Ongaro's thesis, 2014)."""
 
-from __future__ import annotations
-
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.guarantees import promise
 from comity.protocols.raft.messages import CODEC

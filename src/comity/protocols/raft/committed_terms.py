@@ -6,8 +6,6 @@ and overwrite the second. Candidates therefore say where their terms begin, and 
 whose committed entries they lack. Snapshots carry the same list, because their receiver has no log to check.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 

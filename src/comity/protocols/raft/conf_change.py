@@ -1,7 +1,5 @@
 """The leader's handling of Raft membership change requests (paper section 6; thesis 4)."""
 
-from __future__ import annotations
-
 from comity.protocols.raft.configurations import Change, Configurations, apply_change, describe, enter_joint
 from comity.protocols.raft.options import RaftOptions
 from comity.replica import (

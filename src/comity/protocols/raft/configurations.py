@@ -4,8 +4,6 @@ A change of voters goes through a joint configuration, in which every decision n
 voters and of the new ones. Learners are added and removed in one step, because they affect no majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 README.md maps the rules of the paper and thesis to methods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Section numbers refer to the Raft paper (5.1, 5.2, 5.4.1) or, where marked, to O
 9.6).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ must be checked again. A method that returns None has changed nothing, and its m
 `RaftCore.receive`.
 """
 
-from __future__ import annotations
-
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.elections import FOLLOWER, LEADER
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply

@@ -3,8 +3,6 @@
 `RaftCore` checks the term of a leader's message before it passes the message on.
 """
 
-from __future__ import annotations
-
 from comity.protocols.raft.elections import FOLLOWER, Elections
 from comity.protocols.raft.messages import (
     Append,

@@ -1,7 +1,5 @@
 """The consistency and availability guarantees of a Raft keyspace."""
 
-from __future__ import annotations
-
 from comity.protocols.raft.options import RaftOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
 from comity.replica.guarantees import RoundTrips, counted, log_staleness, spelled, weaker_reads

@@ -1,7 +1,5 @@
 """The rules of a Raft leader: replication, commitment, heartbeat rounds, reads and membership changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any

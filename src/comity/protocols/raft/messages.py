@@ -1,7 +1,5 @@
 """Raft's messages and their codec. The shared base classes are in `comity.replica.logged.messages`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.protocols.raft.records import TermStarts

@@ -1,7 +1,5 @@
 """Per-keyspace options of Raft."""
 
-from __future__ import annotations
-
 from comity.replica.logged import MILLISECOND_NS, LogOptions
 
 

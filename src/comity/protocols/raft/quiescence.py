@@ -10,8 +10,6 @@ A deposed or restarted leader is awake. A leader stays awake until every live fo
 goes down or comes back wakes the replicas that depend on it.
 """
 
-from __future__ import annotations
-
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import LEADER, Elections
 from comity.protocols.raft.messages import Heartbeat, HeartbeatReply, Message, RequestPreVote, RequestVote

@@ -5,8 +5,6 @@ depend on who is asked, because a round is still confirmed only by the replies o
 heartbeats go to all followers, and each of them selects the fastest quorum anew.
 """
 
-from __future__ import annotations
-
 from comity.replica import NEVER, Members
 from comity.replica.logged import MILLISECOND_NS, HeartbeatRounds, Progress
 

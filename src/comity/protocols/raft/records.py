@@ -1,7 +1,5 @@
 """Raft's WAL records and crash recovery. Log entry records are in `comity.replica.logged.recovery`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import Record, Recovered

@@ -7,8 +7,6 @@ later leader had been elected when the reads arrived, so that index covers every
 The question changes no term and no timer, and so wakes no quiesced replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.protocols.raft.core import RaftCore

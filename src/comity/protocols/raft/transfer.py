@@ -1,7 +1,5 @@
 """Leadership transfer (thesis 3.10)."""
 
-from __future__ import annotations
-
 from comity.protocols.raft.messages import TimeoutNow
 from comity.replica import (
     NEVER,

@@ -5,8 +5,6 @@ on its own. If it hears nothing, it asks the coordinator and the other participa
 coordinator is down, all voted yes, and none has received the decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import msgspec

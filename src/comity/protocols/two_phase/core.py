@@ -5,8 +5,6 @@ outcome follows from the replicated votes: commit if all are yes, abort if one i
 collect the votes and finish a transaction, and concurrent attempts reach the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from comity.protocols.two_phase.messages import Decided, Name, Request, Step

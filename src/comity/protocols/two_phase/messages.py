@@ -1,7 +1,5 @@
 """The requests that a transaction coordinator sends to participants, and its decisions."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

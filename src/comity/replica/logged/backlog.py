@@ -7,8 +7,6 @@ arrival. Losing it costs only a snapshot. This module decides what is kept, and 
 of nodes without a disk. All others have a `SegmentBacklog`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import NamedTuple, Protocol

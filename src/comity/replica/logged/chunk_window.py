@@ -4,8 +4,6 @@ The window grows until chunks wait in a queue, which shows as round-trip time ab
 thus fills a link of any length, and shrinks when other traffic needs the link or the receiver's disk is slow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.replica.core import NEVER

@@ -1,7 +1,5 @@
 """The base class of log-based replication cores."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar

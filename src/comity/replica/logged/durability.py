@@ -1,7 +1,5 @@
 """Tracking of which WAL records are durable, and of the messages that must wait for them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.replica.effects import Effects, NodeId, Outcome, Record, Reply, RequestId, Send

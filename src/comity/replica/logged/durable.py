@@ -1,7 +1,5 @@
 """A replica's log together with its durable, matched and commit indexes."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from comity.replica.effects import Committed, Record

@@ -1,7 +1,5 @@
 """Linearizable reads on a follower, which obtains a read index from the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.replica.core import NEVER

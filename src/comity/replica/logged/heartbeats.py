@@ -5,8 +5,6 @@ after sending it. That validates earlier reads (Ongaro's thesis 6.4), extends th
 CheckQuorum (6.2).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

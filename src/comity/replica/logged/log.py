@@ -4,8 +4,6 @@ Entries at or below `base` have been compacted, and only the term of the last on
 Raft's terms, chain epochs and the terms of primaries. Terms never decrease along a log.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import attrgetter
 

@@ -5,8 +5,6 @@ message names its receiver, so one object can be sent to several followers. The 
 group and the sender.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Per-keyspace options shared by the log-based protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.replica.options import Options

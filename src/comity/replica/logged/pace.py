@@ -4,8 +4,6 @@ A distant follower always lacks the entries of one round trip, so no fixed lag s
 Instead, each round notes the end of the log, and ends when the follower has acknowledged it.
 """
 
-from __future__ import annotations
-
 MAX_ROUND_NS = 800_000_000
 QUICK_ROUNDS = 3
 """A follower keeps pace after this many rounds in a row that took at most `MAX_ROUND_NS`."""

@@ -6,8 +6,6 @@ unacknowledged ones are the Sent list of van Renesse & Schneider 2004, section 3
 because the entries were compacted or the follower has diverged.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 

@@ -4,8 +4,6 @@ An entry record replaces the entry at its index and all later ones. A base recor
 snapshot) drops the entries up to its index, or all entries if the log does not contain that exact entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The sending side of log replication: pipelining, retransmission and snapshot transfer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any

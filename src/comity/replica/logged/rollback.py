@@ -9,8 +9,6 @@ The metadata group removes a peer that is down. It keeps one that runs but canno
 if commits do not need that peer. So the wait for such a peer is limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.replica.core import NEVER, CoreContext

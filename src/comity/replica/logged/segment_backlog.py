@@ -6,8 +6,6 @@ every applied entry, and a reader accepts only a record with that index and term
 in the log, all its earlier entries are in the log's history.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A window of chunks is in flight. The receiver takes them in order, and each repl
 wants next. After a timeout the sender goes back to that cursor, so an interrupted transfer resumes there.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

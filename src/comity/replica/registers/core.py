@@ -1,7 +1,5 @@
 """The base class of per-key replication cores."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable
 from typing import Any, ClassVar

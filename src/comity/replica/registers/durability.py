@@ -1,7 +1,5 @@
 """Tracking of which writes to a replica's key-value storage (`Cells`) are durable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

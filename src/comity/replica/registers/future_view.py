@@ -3,8 +3,6 @@
 If they were dropped, they would be resent only after a timeout, and every view change would stall clients.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -3,8 +3,6 @@
 The admin port needs so little that a full web server would only add resources that are not bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -4,8 +4,6 @@ A browser keeps the credentials of HTTP Basic authentication until it exits, and
 can only replace them. So the dashboard logs out by logging in at `LOGOUT_PATH` with `PLACEHOLDER`.
 """
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

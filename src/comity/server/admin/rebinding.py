@@ -1,7 +1,5 @@
 """Recognizes DNS rebinding: a page's own domain can be repointed to 127.0.0.1 after the page has loaded."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection
 

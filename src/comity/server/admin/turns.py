@@ -1,7 +1,5 @@
 """Lets the admin port's requests share the event loop with the node, one short step at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import TypeVar, TypeVarTuple

@@ -3,8 +3,6 @@
 It lets a node on a full disk still start, vote, finish operations in progress and truncate its log.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

@@ -1,7 +1,5 @@
 """Detects a nearly full disk early, while RocksDB still has enough space to process deletions."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ DIR/state.new/         the new storage engine, while it is filled
 DIR/damaged-state-N/   the storage engine as it was before repair number N
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The files of kept WAL segments. No error here stops the node, because losing one costs only a snapshot."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Restores the small files that a node needs for its next start, from the copies in its memory."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads what a data directory knows of its cluster, without changing a byte of it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides whether the WAL is synced on the event loop or on a thread."""
 
-from __future__ import annotations
-
 INLINE_SYNC_NS = 4_000_000
 """While the average fsync latency is below this, the WAL is synced on the event loop, which is cheaper than
 handing the write to a thread.

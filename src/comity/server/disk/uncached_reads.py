@@ -1,7 +1,5 @@
 """Reads files from the disk instead of the page cache, which would hide damage."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

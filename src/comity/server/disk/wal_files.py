@@ -6,8 +6,6 @@ Recover from fsync Failures?", USENIX ATC 2020). If it failed for lack of space,
 repeated in full.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ before anything is acknowledged, so it survives the death of the process. The fi
 number may be too low after a power failure.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

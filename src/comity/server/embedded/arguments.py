@@ -1,7 +1,5 @@
 """Turns the Python values that `comity.open` is given into a node's settings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import timedelta

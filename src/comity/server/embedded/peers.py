@@ -5,8 +5,6 @@ request on a channel to which every embedded peer subscribes. Messages are signe
 request holds only for the membership that its sender saw, so that a client cannot forge or replay one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Adds an embedded store's calls to the caller's `comity.blocks.Trace`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress

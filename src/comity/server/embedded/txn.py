@@ -1,7 +1,5 @@
 """Optimistic transactions for an embedded store, built on WATCH, MULTI and EXEC."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import Future
 from types import TracebackType

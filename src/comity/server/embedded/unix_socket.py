@@ -5,8 +5,6 @@ because a socket's path is limited to about 100 bytes, and because tools that co
 sockets.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

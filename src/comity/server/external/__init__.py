@@ -5,8 +5,6 @@ Each public module is named after a URL scheme, and its `connect(url)` returns a
 `comity.engines`.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from importlib.metadata import EntryPoint, entry_points
 from typing import cast

@@ -3,8 +3,6 @@
 gRPC has the quota only since 3.6.6, and some releases show even the size only to the root role.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -7,8 +7,6 @@ expiry would keep those, but the stored rows lack it.
 
 # ruff: noqa: S608  # Only constants, OIDs and names that the server has quoted are formatted into the SQL.
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -6,8 +6,6 @@ Moving it to the end of the list would not do: libpq would still prefer it to a 
 that its standby was promoted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

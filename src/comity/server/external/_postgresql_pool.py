@@ -8,8 +8,6 @@ wait. So the thread regularly tries one more connection there. While an attempt 
 connection per turn. The pooler serves its queue in order, so all who came earlier get a server first.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Turns a URL into libpq's connection parameters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psycopg

@@ -5,8 +5,6 @@ etcdctl's variables: ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_
 may have user:password@ instead of the first, and may end with ?quota-backend-bytes=NUMBER.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

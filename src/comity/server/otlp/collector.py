@@ -1,7 +1,5 @@
 """Sends one export request to a collector, and interprets the reply."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import ssl

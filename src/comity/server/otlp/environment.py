@@ -4,8 +4,6 @@ See https://opentelemetry.io/docs/specs/otel/protocol/exporter/. An empty variab
 invalid one is reported and then treated as unset. No report contains a value, which may be a secret.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 The protobuf library would be a compiled dependency of every node, for one request and one reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Credentials and checks for the peer handshake, and reports of connection state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

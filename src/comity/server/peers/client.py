@@ -8,8 +8,6 @@ The node paces and splits its messages itself (`comity.node.runtime.flow`). The 
 splitting here are a safety net.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hmac

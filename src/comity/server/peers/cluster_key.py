@@ -7,8 +7,6 @@ rejected.
 An encrypted directory has the key encrypted with its data keys, except while a rollback may need it.
 """
 
-from __future__ import annotations
-
 import os
 from base64 import b64decode, b64encode
 from pathlib import Path

@@ -5,8 +5,6 @@ cluster key. If either side has no key yet, this node connects to the address li
 asks whether the handshake's first message (`Hello`) came from there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets

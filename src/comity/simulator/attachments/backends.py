@@ -1,7 +1,5 @@
 """Several simulated backends, and their dumps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import copy
 

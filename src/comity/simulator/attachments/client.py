@@ -1,7 +1,5 @@
 """The clients of one cluster, which extend and read pairs of lists and check each reply."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Fills a keyspace up to its backend's limits, and compares all kinds of listing with what was stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

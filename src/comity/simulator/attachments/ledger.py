@@ -1,7 +1,5 @@
 """The model of a list that only grows. Each element is unique, so a reply tells its place in the order."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """What can be wrong with stored descriptions, and with an operator's KEYSPACE ATTACH."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 

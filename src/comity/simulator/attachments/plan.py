@@ -1,7 +1,5 @@
 """Plans the attachment part of a seed: the changes of owner that one keyspace's rows go through."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 All clusters share the virtual time and the backends, and have the same node IDs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """An object store that is slow, fails, and executes requests after their sender has gone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

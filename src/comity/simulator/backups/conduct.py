@@ -1,7 +1,5 @@
 """Demands a cause for each setback of the backup, and checks what the nodes buffer for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.node.runtime.backup_buffer import Tail

@@ -1,7 +1,5 @@
 """The faults of the backup's process, machine, links and bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What a bucket holds, found without the backup's readers: from the bytes that each segment was given."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The connections of a simulated backup process to the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The machine on which a simulated backup process runs."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """The rules of a backup's target, each checked at the step that decides it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import pairwise, takewhile
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Makes one kind of step fail, among those that the backup repeats."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from comity.node.runtime.messages import backup as requests

@@ -1,7 +1,5 @@
 """The connections of the bystander workload."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A `set` or `get` uses a string that has one writer, if it has a reader. All othe
 value to one or more lists, so the lists show at the end which writes have taken effect, and in which order.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ three replicas of the others. *Neighbours* send surges of requests to all keyspa
 send a steady trickle to the healthy ones, at the nodes that still reach a majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """Runs a case of the bystander workload, and checks that each bystander is served in time."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Colluding Byzantine replicas that understand the BFT protocol and share their signing keys."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ Signatures are idealized, as in the papers: a hash that simulated attackers comp
 Ed25519 would dominate the run time, and the unit and chaos tests cover it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from hashlib import sha256

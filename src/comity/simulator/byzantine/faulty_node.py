@@ -4,8 +4,6 @@
 understands the BFT protocol. Neither does I/O, so chaos runs use them in real processes too.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Collection

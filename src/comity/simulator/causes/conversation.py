@@ -1,7 +1,5 @@
 """Pairs the requests and the replies that pass over one client connection."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Records the causes of trouble in a cluster, by observing the simulator's machines and the operators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

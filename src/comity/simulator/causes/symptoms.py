@@ -1,7 +1,5 @@
 """What can go wrong for a client or a node, and the causes that can produce it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.simulator.causes.timeline import AVOIDABLE, OF_A_NODE, Cause

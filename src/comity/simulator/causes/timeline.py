@@ -1,7 +1,5 @@
 """The causes of trouble in one run, each with its nodes and its time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Collects the symptoms that a cluster shows, and looks for the cause of each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

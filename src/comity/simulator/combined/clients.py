@@ -1,7 +1,5 @@
 """Performs the actions of one client, and records their outcomes. A key's first letter gives its type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any

@@ -1,7 +1,5 @@
 """What the clients have done and seen, and whether a state of the data fits that."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

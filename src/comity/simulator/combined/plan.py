@@ -1,7 +1,5 @@
 """Generates the cases of the combined workload. Each seed draws a subset of the features and faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

@@ -3,8 +3,6 @@
 A restore may begin at any time, so each version of the bucket must also keep what the status has claimed.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Collection, Iterator

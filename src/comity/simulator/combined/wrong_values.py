@@ -4,8 +4,6 @@ Nothing can know of the key before a scrub. Afterwards, only a snapshot that had
 and the backup must soon replace that snapshot.
 """
 
-from __future__ import annotations
-
 from comity.backup.format import PackName, RestorePoint
 from comity.backup.image import Image
 from comity.replica import NEVER

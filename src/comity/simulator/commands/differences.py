@@ -1,7 +1,5 @@
 """Compares replies. `ALLOWED` is the one table of the ways in which two correct replies may differ."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ documents. `a` holds tags, `b` numbers, `c` text and `v` a vector. `o` repeats `
 In a workload with searches, `e` holds more text and `g` a place.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Each seed leaves out most features, so that the others meet often. See "Swarm Testing" (Groce et al., 2012).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import SeededRng

@@ -5,8 +5,6 @@ A command's form is its syntax in the command table, so a new command or option 
 what is stored. A word that does not start with a letter is literal. `values.py` fills in the other words.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.store.command_table import TABLE

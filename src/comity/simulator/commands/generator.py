@@ -1,7 +1,5 @@
 """Generates a client's steps: data commands, nested as applications nest them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.replica import SeededRng

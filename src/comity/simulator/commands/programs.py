@@ -5,8 +5,6 @@ continues a scan until the cursor is 0. A call may also be one of the instructio
 and its words may be `LAST` or `DUMPED`, which make a write depend on an earlier read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha1
 

@@ -1,7 +1,5 @@
 """Parses replies and keeps their RESP types, which client libraries drop."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

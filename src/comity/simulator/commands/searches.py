@@ -1,7 +1,5 @@
 """Generates searches, changes of indexes, and the writes that indexes have to follow."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """Simplifies and prints steps, so that a failure comes down to a few readable commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace

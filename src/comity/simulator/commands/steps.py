@@ -4,8 +4,6 @@ A step is a tree of frozen structs that can be saved as JSON. Its words are stri
 byte (Latin-1), so that a saved case is readable.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

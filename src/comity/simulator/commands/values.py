@@ -1,7 +1,5 @@
 """Fills in a form's arguments, from few values so that commands meet each other's data."""
 
-from __future__ import annotations
-
 from comity.replica import SeededRng
 from comity.simulator.commands.documents import Documents
 from comity.simulator.commands.features import Features

@@ -1,7 +1,5 @@
 """A client of the crowd workload. It notices if it gets the rights or the RESP version of its neighbours."""
 
-from __future__ import annotations
-
 import hiredis
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ Each appends its mark to both strings of a *pair*. The strings must end up equal
 acknowledged transaction exactly once, and where its reply has said.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import hiredis

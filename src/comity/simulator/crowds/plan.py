@@ -5,8 +5,6 @@ then. A case is therefore a series of *rushes*, in which every client sends a co
 is answered. A fault strikes in the midst of each, and smaller rushes follow while that fault lasts.
 """
 
-from __future__ import annotations
-
 from itertools import cycle, islice, product
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ next ones by key, and merge the parts that a pipeline links. The rush has its ow
 and `CrowdSimulation` postpones it until the cluster has recovered, so it does not affect the earlier ones.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """Runs a case of the crowd workload, beside stored keys that its migrations and restarts must preserve."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from comity.replica import SeededRng

@@ -3,8 +3,6 @@
 It has its own random stream, and its clients connect only then, so it does not affect the earlier rushes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.replica import SeededRng

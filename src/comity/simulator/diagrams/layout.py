@@ -1,7 +1,5 @@
 """Layout of space-time diagrams: time window, message thinning, time axis and label placement."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A self-contained HTML page with an interactive diagram of a simulation."""
 
-from __future__ import annotations
-
 import json
 from html import escape
 from importlib.resources import files

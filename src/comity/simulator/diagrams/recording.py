@@ -1,7 +1,5 @@
 """Recording of a simulation's messages, leaders and operations for diagrams. It does not affect the run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

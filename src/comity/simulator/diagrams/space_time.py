@@ -1,7 +1,5 @@
 """A space-time diagram of a simulation (Lamport 1978, figure 1), as SVG: time runs to the right."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

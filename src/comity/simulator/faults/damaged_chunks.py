@@ -1,7 +1,5 @@
 """The "rot-chunks" fault: snapshot chunks change in memory, where the checksum of a frame cannot see it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Faults in a node's storage engine, which the node must repair from its peers."""
 
-from __future__ import annotations
-
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.messages.scrub import Damage
 from comity.simulator.runtime.cluster import Cluster

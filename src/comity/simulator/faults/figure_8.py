@@ -4,8 +4,6 @@ The node that has stored both entries then leads, and serves that index from its
 that was away. Random faults almost never line up these steps, so each step waits for the state that it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import permutations
 

@@ -3,8 +3,6 @@
 This is the disk that hangs under a worker thread. One that hangs under the event loop is a "pause".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.control.disk_stalls import DiskWork

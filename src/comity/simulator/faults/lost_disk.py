@@ -1,7 +1,5 @@
 """A power failure after which one node starts on an empty directory, because its volume is not mounted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """Rolling upgrades: clusters that mix this release with the `previous_release`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import SeededRng

@@ -3,8 +3,6 @@
 The simulator infers the events from a node's log, its I/O and its state, so the node has no hooks for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A machine that is put back to a snapshot of its disk, and starts from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy, deepcopy
 

@@ -1,7 +1,5 @@
 """Adds scrubs, damaged storage engines and hung disks to a share of the default seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The planned operations are too far apart for one Append to carry the commit inde
 The writes delete a key that does not exist, so no other client can observe them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.formats import resp

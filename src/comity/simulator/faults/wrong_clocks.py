@@ -1,7 +1,5 @@
 """Suspended machines and clocks that are wrong by a day: when they happen, and what must hold afterwards."""
 
-from __future__ import annotations
-
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster

@@ -1,7 +1,5 @@
 """Reads a group's keys from the rows of the simulated backend, and checks that the rows fit together."""
 
-from __future__ import annotations
-
 from comity.node.groups.external.layout import ALL_VALUES, DIVIDED, NODES, node_place
 from comity.node.groups.external.replica import ExternalGroup
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, place_of

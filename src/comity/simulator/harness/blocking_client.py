@@ -1,7 +1,5 @@
 """A Redis connection for code on a simulated thread."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any

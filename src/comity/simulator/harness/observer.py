@@ -1,7 +1,5 @@
 """Looks into the nodes: whether they are at rest, and what data they hold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from copy import copy
 from typing import cast

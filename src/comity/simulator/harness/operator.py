@@ -1,7 +1,5 @@
 """The operator of a simulated cluster, who sets it up and waits for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from comity.replica import SeededRng

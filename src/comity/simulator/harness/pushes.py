@@ -1,7 +1,5 @@
 """Writes that add a unique job to lists. RPUSH returns the job's place, so the lists expose a false reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple

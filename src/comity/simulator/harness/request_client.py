@@ -1,7 +1,5 @@
 """A client that pipelines requests and checks their replies."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

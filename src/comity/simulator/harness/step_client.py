@@ -1,7 +1,5 @@
 """A client that sends generated steps, and records each command with its reply."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 The retentions are written here a second time on purpose. To add a kind, add a line to `KINDS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Finds records of request IDs and tickets that nothing needs. A log limits them by number, not by age."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """Finds stored state that nothing needs. Each function reads the records, and not the node's own counts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.node.groups.external import layout as backend_layout

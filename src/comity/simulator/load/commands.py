@@ -1,7 +1,5 @@
 """The commands of each kind of traffic, each with the check of its reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each key or hash field has one writer at a time, so its writes are ordered and no search is needed.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The constants are those of a real server; see `scale`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The progress checks: what a healthy cluster under load must not do, although it would be safe."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from functools import reduce

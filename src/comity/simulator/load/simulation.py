@@ -1,7 +1,5 @@
 """Runs a case of the load workload: stores its data, offers its traffic, and reads everything back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 

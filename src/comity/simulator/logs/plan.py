@@ -4,8 +4,6 @@ A basic case has too little data for a long transfer, and runs Raft with its def
 client stores large values first and keeps adding some, which the final reads check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace

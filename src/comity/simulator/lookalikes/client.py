@@ -1,7 +1,5 @@
 """A client of the lookalike workload, which keeps the exact bytes of its replies."""
 
-from __future__ import annotations
-
 from comity.simulator.commands.replies import split
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.clients import encode_command

@@ -4,8 +4,6 @@ A node groups similar requests, and then often looks only at the first. Each pai
 respect, so it ends up in one group if a grouping overlooks that respect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

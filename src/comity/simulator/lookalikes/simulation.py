@@ -3,8 +3,6 @@
 The two requests share no key, so each must have the same replies and the same effect both times.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The backend that the processes share, and the link of each to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import compress
 

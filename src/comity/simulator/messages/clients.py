@@ -1,7 +1,5 @@
 """The clients of one process: a publisher, a subscriber, two caches, a writer and a blocked worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any

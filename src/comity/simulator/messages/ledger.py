@@ -1,7 +1,5 @@
 """What the clients of all processes have been promised."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

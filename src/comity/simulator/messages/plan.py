@@ -1,7 +1,5 @@
 """Plans the message part of a seed: what happens to the processes of one backend."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

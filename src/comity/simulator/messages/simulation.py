@@ -3,8 +3,6 @@
 Each process is a cluster of one node. All share the virtual time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The state of a connection (its database, protocol, user and open transaction) de
 and their replies. It is therefore followed here, once, and the search does not need it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The model of FT.AGGREGATE: the rows that the matches of a full scan give, however a cursor divides them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Any

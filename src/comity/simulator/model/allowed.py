@@ -15,8 +15,6 @@ or "unknown". The manual's other differences are in the steps of the model that 
 - Each database has its own `maxmemory`, so one that does not exist yet is not full. See `actions`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.simulator.commands.steps import Words, without_once

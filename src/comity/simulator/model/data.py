@@ -1,7 +1,5 @@
 """The model's data: immutable values that a search can share between its states."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import msgspec

@@ -5,8 +5,6 @@ only if the next events of each key that it changes are those changes, and in th
 So an action with an unknown outcome has either all of its events or none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Prints the exchanges of a round that does not fit the model."""
 
-from __future__ import annotations
-
 from comity.simulator.commands import programs
 from comity.simulator.commands.replies import parse
 from comity.simulator.commands.shrinking import show

@@ -1,7 +1,5 @@
 """Compares the model's data with the cluster's at the end of a round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import islice

@@ -4,8 +4,6 @@ The keys of one shard are read in one step, so a search of one shard is lineariz
 in any order while the command runs, and their hits together must give its reply.
 """
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Sequence

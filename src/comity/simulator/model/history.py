@@ -1,7 +1,5 @@
 """What the clients of one round sent and received, and the data before and after."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field

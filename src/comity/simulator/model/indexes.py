@@ -6,8 +6,6 @@ a regular register (Lamport 1986), which needs no search for an order. So is the
 index, as do the fields of FT.ALTER.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ This is a second, plain statement of the rules in `store.search`, and uses none 
 fields and the kinds of values that `generated.documents` makes.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Sequence

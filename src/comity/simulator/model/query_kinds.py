@@ -1,7 +1,5 @@
 """Names the features through which a query has matched, so that a run can show what it has reached."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.simulator.commands.queries import Around, CreateIndex, Maybe, Picked, Query, Word, walk

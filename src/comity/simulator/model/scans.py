@@ -12,8 +12,6 @@ Deliberately allowed:
 The rows of a cursor are not checked if it was not read to the end, or beyond `MAX_KEYS_APART`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import replace
 from itertools import takewhile

@@ -3,8 +3,6 @@
 It covers queries of one or two whole words. With more, Redis's scores depend on the order of evaluation.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ the actions in the order of their replies, and reorders only those that share a 
 orders of independent keys add up and do not multiply. Sets of actions are bit masks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 If `scores` does not cover the query, a ranked page may have any of the hits.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Sequence

@@ -5,8 +5,6 @@ the node applies in comity (databases, functions, ACLs, `maxmemory`, CLIENT ONCE
 Redis has them. Every request starts from immutable `Data` and returns its changes, so a search can undo it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

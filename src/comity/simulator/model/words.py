@@ -1,7 +1,5 @@
 """The words of a text as an index sees them. A table of the generated word forms stands in for a stemmer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Works out from a keyspace's `Guarantees` which requests a node must serve during the present faults."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.formats.versions import SUPPORTED

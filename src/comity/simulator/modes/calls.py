@@ -1,7 +1,5 @@
 """The record of a client's command, and the keys that have a meaning for the checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

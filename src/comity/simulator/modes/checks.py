@@ -4,8 +4,6 @@ The checks look at one read at a time. `histories` checks that one order explain
 simulation that the replicas converge. The replies of writes are not checked here, apart from those of INCR.
 """
 
-from __future__ import annotations
-
 from comity.replica import EVENTUAL, LINEARIZABLE
 from comity.simulator.errors import ViolationFound
 from comity.simulator.modes.calls import CAUSE, COUNTER, EFFECT, PREFIX, READS, SIBLINGS, Call

@@ -1,7 +1,5 @@
 """A client that keeps one session at one consistency level, from round to round and from node to node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

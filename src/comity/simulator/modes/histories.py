@@ -1,7 +1,5 @@
 """Turns the calls of one level into a history, for that level's checker in `comity.checkers`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ One relation serves every mode and level: a call *precedes* another if the later
 that is missing from the relation can hide a bug, but only a wrong pair can cause a false alarm.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.replica import EVENTUAL, Guarantees

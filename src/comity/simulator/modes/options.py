@@ -1,7 +1,5 @@
 """Draws the options of a keyspace. Every option of every mode varies."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

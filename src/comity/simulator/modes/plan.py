@@ -1,7 +1,5 @@
 """Plans a seed: its keyspace, and a few episodes of failure and recovery with their clients and operator."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.keyspaces.options import levels_of

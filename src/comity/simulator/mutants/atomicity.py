@@ -2,8 +2,6 @@
 scenario: the generated workload has to find them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

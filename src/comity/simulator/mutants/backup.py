@@ -1,7 +1,5 @@
 """Mutants of the backup, the restore and the undo, which the combined workload finds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.backup import event_cut, housekeeping, spool

@@ -3,8 +3,6 @@
 The leaders of three shards are far apart, so they learn a transaction's outcome at different times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Mutants of Byzantine replication. Most are exposed only by a Byzantine node that exploits them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Mutants of catching up under writes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.node.groups.log.segment_scan import SegmentScan

@@ -1,7 +1,5 @@
 """Mutants of chain replication."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

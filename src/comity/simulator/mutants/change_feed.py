@@ -1,7 +1,5 @@
 """Mutants of the change feed. The generated workload has to find them, most with feeds on in every seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from comity.keyspaces.catalogue import Feed

@@ -1,7 +1,5 @@
 """Mutants that trust a wrong clock."""
 
-from __future__ import annotations
-
 from comity.node.control import clock
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import often, quick, world

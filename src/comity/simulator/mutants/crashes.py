@@ -4,8 +4,6 @@ A replacement that no longer fits the code raises a built-in exception. A node m
 an error, which a checker then reports, so the exception is noted as it leaves the replacement.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of the reads from a slow disk."""
 
-from __future__ import annotations
-
 from comity.simulator.mutants.mutation import Mutant
 from comity.store.engines.disk_speed import DiskSpeed
 

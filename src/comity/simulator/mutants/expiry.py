@@ -1,7 +1,5 @@
 """Mutants of expiry. The generated workload, the sweeps or the progress checks have to find them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Any

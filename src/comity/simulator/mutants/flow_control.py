@@ -1,7 +1,5 @@
 """Mutants of the flow control between nodes."""
 
-from __future__ import annotations
-
 from comity.node.runtime.flow.control import FlowControl
 from comity.simulator.mutants.mutation import Mutant
 

@@ -1,7 +1,5 @@
 """Mutants of gossip replication."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Mutants that treat different requests as alike. The lookalike part of the default seeds finds them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 from operator import attrgetter

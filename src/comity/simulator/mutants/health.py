@@ -1,7 +1,5 @@
 """Mutants that misreport a cluster's health. The drill at the end of the bystander workload finds them."""
 
-from __future__ import annotations
-
 from comity.node.groups.peers import Peers
 from comity.node.status import cluster, problems
 from comity.node.status.survey import Survey

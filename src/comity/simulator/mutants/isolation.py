@@ -1,7 +1,5 @@
 """Mutants that spread an outage or split a transaction. The bystander workload has to find them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.node.auth.acl import LEASE_EXPIRED

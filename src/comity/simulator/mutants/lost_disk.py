@@ -1,7 +1,5 @@
 """Mutants that mishandle a member that has lost its disk."""
 
-from __future__ import annotations
-
 from comity.keyspaces import gateways
 from comity.node.groups.peers import Peers
 from comity.node.storage.wal import WriteAheadLog

@@ -1,7 +1,5 @@
 """Mutants of what the processes of one backend tell each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.node.commands.pubsub.shared_messages import SharedMessages

@@ -1,7 +1,5 @@
 """Mutants of key migration between replication groups, tested with Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The `Mutant` type, and the patching that inserts a mutant's bug for one simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import ModuleType

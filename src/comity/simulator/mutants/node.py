@@ -1,7 +1,5 @@
 """Mutants of the node, its WAL and its store, tested with Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

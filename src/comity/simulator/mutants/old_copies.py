@@ -1,7 +1,5 @@
 """Mutants that mishandle a member that returns on an old copy of its data directory."""
 
-from __future__ import annotations
-
 from types import ModuleType
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Mutants that turn overload or contention into errors and long waits."""
 
-from __future__ import annotations
-
 from comity.node.clients.admission_window import AdmissionWindow
 from comity.node.runtime.deadlines import Deadlines
 from comity.node.txn.commit.claims import Claims

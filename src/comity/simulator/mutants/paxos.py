@@ -3,8 +3,6 @@
 Most run without invariant checks, so only client histories or a failure to converge can expose them.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.protocols.paxos import Acceptor, PaxosCore

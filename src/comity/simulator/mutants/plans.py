@@ -3,8 +3,6 @@
 This module has the shared plans. A plan for a single mutant is defined next to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

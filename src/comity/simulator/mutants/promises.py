@@ -1,7 +1,5 @@
 """Mutants that break a promise of EXPLAIN. The generated workload of their mode has to find them."""
 
-from __future__ import annotations
-
 from comity.node.groups.router import KeyRouter
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.quorum.coordinator import Coordinator

@@ -1,7 +1,5 @@
 """Mutants of quorum replication."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

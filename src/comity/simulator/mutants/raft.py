@@ -1,7 +1,5 @@
 """Mutants of Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants of the repair of a node's data from its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.node.repair.groups import StoredGroup

@@ -1,7 +1,5 @@
 """Mutants that give every client the right reply, but never let go of some state."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.node.groups.disk_jobs import StorageJobs

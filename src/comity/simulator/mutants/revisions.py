@@ -1,7 +1,5 @@
 """Mutants of the revisioned map. The revision workload has to find them."""
 
-from __future__ import annotations
-
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.types.revisioned import events, leases, ranges
 from comity.store.types.revisioned.layout import ALL_NAMES

@@ -1,7 +1,5 @@
 """Mutants that mistake an abandoned history for the present one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.feed.confirmations import Confirmations

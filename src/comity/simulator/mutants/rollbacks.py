@@ -1,7 +1,5 @@
 """Mutants that confuse the lives of a node whose disk was rolled back."""
 
-from __future__ import annotations
-
 from comity.node.control import incarnations
 from comity.node.control.incarnations import Incarnations
 from comity.protocols.gossip.core import GossipCore

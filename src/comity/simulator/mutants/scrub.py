@@ -1,7 +1,5 @@
 """Mutants of the scrub."""
 
-from __future__ import annotations
-
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.scrub.digests import Reading
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """Mutants of search indexes. No key's value shows them, so the generated workload's searches have to."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from comity.node.search import steps

@@ -1,7 +1,5 @@
 """Mutants that mislead Sentinel clients. The Sentinel workload has to find them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.node.commands.sentinel.masters import SentinelMasters

@@ -1,7 +1,5 @@
 """Mutants of the confirmation that the reads of several shards share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

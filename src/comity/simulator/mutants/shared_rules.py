@@ -2,8 +2,6 @@
 fast path call. Each replaces one method, which breaks both paths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

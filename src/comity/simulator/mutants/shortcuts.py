@@ -1,7 +1,5 @@
 """Mutants of the shortcuts of a busy node. The crowd part of the default seeds has to find them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

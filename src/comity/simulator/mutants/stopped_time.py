@@ -1,7 +1,5 @@
 """Mutants of the time that stands still for a script. The sweep part of the default seeds finds them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from comity.node.groups.base import GroupHandle

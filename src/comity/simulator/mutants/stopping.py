@@ -1,7 +1,5 @@
 """Mutants of the graceful stop. The queue workload has to find them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.node.dispatch.worker_grace import WorkerGrace

@@ -1,7 +1,5 @@
 """Mutants of cross-shard transactions, modelled on bugs in real stores."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 

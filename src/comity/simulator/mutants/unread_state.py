@@ -1,7 +1,5 @@
 """Mutants that damage state which no client may read for a long time; see `state_checks`."""
 
-from __future__ import annotations
-
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.store.machine.batch_dedup import BatchDedupTable
 from comity.store.sessions.client_sessions import SessionTable

@@ -1,7 +1,5 @@
 """Mutants of collections, blocking commands, client-side caching, Pub/Sub and scripts, tested with Raft."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

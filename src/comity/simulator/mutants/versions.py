@@ -1,7 +1,5 @@
 """Mutants that activate a new cluster format version too early."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.formats.versions import UNANNOUNCED_FORMATS

@@ -1,7 +1,5 @@
 """Checks of one node against its disk: it promises only what is durable, and keeps what it has promised."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """What the replicas of a Raft group have promised and decided, as an observer of all nodes knows it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

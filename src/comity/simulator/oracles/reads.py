@@ -3,8 +3,6 @@
 A history shows a stale read only if one of the missing entries wrote the same key, and was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of the steps at which a Raft replica decides something. Sections are those of the Raft paper."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from comity.node.groups.log.replica import LogReplica

@@ -3,8 +3,6 @@
 It sees each frame once, when the frame becomes durable. So it still knows what deleted segments held.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Plans the queue part of a seed: a few applications, a rolling restart, and sometimes a wiped gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Restarts nodes one by one while jobs arrive. A worker must record each acknowledged job exactly once."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.simulator.errors import Violation, ViolationFound

@@ -1,7 +1,5 @@
 """Wipes a gateway's disk while producers write through it. No job may be lost, doubled or half added."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """A worker that takes jobs on one connection and records them on another."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

@@ -5,8 +5,6 @@ each revision. Every revision must then be the work of exactly one request or le
 the revision that it names.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from itertools import accumulate

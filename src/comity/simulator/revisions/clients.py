@@ -1,7 +1,5 @@
 """The clients: writers and readers, holders of leases, watchers, and the ticks of the fronts."""
 
-from __future__ import annotations
-
 from itertools import count, groupby
 
 from comity.replica import SeededRng

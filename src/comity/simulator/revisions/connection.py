@@ -1,7 +1,5 @@
 """Runs a client, which is written as a generator, on a connection that moves to another node in trouble."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """Judges the ends of leases, in true time."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 It shares no code with the store. Leases have no revisions, so `leases` judges them.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Plans the revision part of a seed: faults and migrations, around one outage of the nodes or the fronts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

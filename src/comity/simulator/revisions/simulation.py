@@ -1,7 +1,5 @@
 """Runs a case of the revision workload."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

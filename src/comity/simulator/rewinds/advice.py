@@ -1,7 +1,5 @@
 """An operator who does what a stopped or refused node advises, and nothing else."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The clients of the rewind workload. They are in no copy, so they keep what they know."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.replica import SeededRng

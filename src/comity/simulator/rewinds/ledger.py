@@ -4,8 +4,6 @@ Each key only grows: a list by a unique job, a counter by one, a lock from free 
 version of its key, and the final value says what each version was.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

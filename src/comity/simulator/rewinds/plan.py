@@ -1,7 +1,5 @@
 """Plans the rewind part of a seed: which nodes go back, and how far each history grows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace

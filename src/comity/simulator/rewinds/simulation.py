@@ -1,7 +1,5 @@
 """Lets a history grow, abandons it, and checks what clients learn from the nodes that remember it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Plans the rollback part of a seed: whose disks are copied, what they then forget, and who can notice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

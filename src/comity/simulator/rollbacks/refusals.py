@@ -1,7 +1,5 @@
 """Checks that the other voters refuse one that has clearly gone back, judging by the disks alone."""
 
-from __future__ import annotations
-
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import SMALL_NODE_LIMITS

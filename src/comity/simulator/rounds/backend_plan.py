@@ -4,8 +4,6 @@ The clients use database 1, which is wholly in the backend, or a keyspace of dat
 listings, flushes and scripts that declare no keys, and only a keyspace has neighbours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A client that reads a change feed at changing nodes, and checks what it can without the model."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import hiredis

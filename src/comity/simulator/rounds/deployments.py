@@ -5,8 +5,6 @@ pipelines or a crowd, while a node stops, hangs or dies with their requests on t
 gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 

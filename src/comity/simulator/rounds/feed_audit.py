@@ -4,8 +4,6 @@ The model expires a key only when a request meets it, so the events of expiry ar
 is early or repeated, and none is missing at the end. See also `FeedEvent.outlives_ttl`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

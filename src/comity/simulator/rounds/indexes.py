@@ -1,7 +1,5 @@
 """Tells the model which steps a case's commands on search indexes stand for, and which indexes exist."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

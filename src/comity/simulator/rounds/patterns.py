@@ -1,7 +1,5 @@
 """Steps that matter only among concurrent clients, or that reach the script forms of common commands."""
 
-from __future__ import annotations
-
 from comity.replica import SeededRng
 from comity.simulator.commands import forms, programs
 from comity.simulator.commands.features import Features

@@ -1,7 +1,5 @@
 """Plans the generated part of a seed: its features, thresholds, keyspaces, rounds and faults."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import ENGINE

@@ -4,8 +4,6 @@ Those of `BESIDE` run on connections of their own while the generated clients wo
 the cluster, so one of them runs after the last round.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from importlib.resources import files

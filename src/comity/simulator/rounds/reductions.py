@@ -1,7 +1,5 @@
 """Reductions for a case of the generated workload. Each yields smaller candidates, the boldest first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ rest, and its data is read straight from the replicas. Each round can therefore 
 data before it to the data after it, and its few actions keep the search small.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 

@@ -5,8 +5,6 @@ reads. Independent clients seldom send those. A theme fixes how the requests rel
 nodes and timing to chance. The model checks these rounds like all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 

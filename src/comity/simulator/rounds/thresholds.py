@@ -2,8 +2,6 @@
 production. No reply may depend on any of them.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator, Mapping

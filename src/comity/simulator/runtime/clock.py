@@ -1,7 +1,5 @@
 """The clocks of a simulated machine: a monotonic clock that drifts, and a wall clock that can also jump."""
 
-from __future__ import annotations
-
 from comity.system import elapsed
 
 PPM_SCALE = 1_000_000

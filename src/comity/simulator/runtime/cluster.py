@@ -1,7 +1,5 @@
 """A simulated cluster: its node processes and the histories that its clients record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

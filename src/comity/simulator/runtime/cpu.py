@@ -4,8 +4,6 @@ Each event loop turn has a small fixed cost, plus a cost per applied log entry (
 command of a leaderless replica. No turn starts while the CPU is busy.
 """
 
-from __future__ import annotations
-
 from comity.node.groups.router import KeyRouter
 
 TURN_NS = 10_000

@@ -1,7 +1,5 @@
 """The WAL disk of a simulated machine, with torn writes, misdirected writes and bit rot."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from comity.node.runtime.turn import WalWrite

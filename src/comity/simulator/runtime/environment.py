@@ -2,8 +2,6 @@
 fault state.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol as Interface

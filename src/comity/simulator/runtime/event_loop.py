@@ -1,7 +1,5 @@
 """A single-threaded event loop in virtual time, with a running hash of everything that happens."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ have taken. Its output leaves at the end of that time, and other events wait in 
 delays only its own completion.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Decoding of frames and replica status into readable names and fields, for diagrams and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

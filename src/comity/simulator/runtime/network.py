@@ -1,7 +1,5 @@
 """The simulated network: links that delay, drop, duplicate and reorder frames, and can be partitioned."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """One simulated node: the real node logic on a simulated machine. This is the simulator's I/O driver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast

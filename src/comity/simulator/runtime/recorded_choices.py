@@ -4,8 +4,6 @@ Values from a random generator shift to other events as soon as one frame fewer 
 virtual time instead, so the events that remain in a shrunk case keep their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from comity.node.runtime.turn import Envelope

@@ -1,7 +1,5 @@
 """The simulated side of a repair: a storage engine with damage, and the files that survive a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 

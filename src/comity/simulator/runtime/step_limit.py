@@ -4,8 +4,6 @@ Deadlines in virtual time do not suffice, because a loop may take little or no v
 therefore counts its events. Only a handler that never returns has to be found by its CPU time.
 """
 
-from __future__ import annotations
-
 import signal
 import traceback
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The scrub's access to a simulated disk. The simulated storage engine has no files."""
 
-from __future__ import annotations
-
 from comity.node.scrub.files import StoredFiles
 from comity.simulator.runtime.disk import Disk
 

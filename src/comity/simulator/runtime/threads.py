@@ -1,7 +1,5 @@
 """Blocking code in virtual time. Each thread is a greenlet that the event loop resumes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

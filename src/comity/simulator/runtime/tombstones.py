@@ -3,8 +3,6 @@
 It starts without any when its process starts, so replicas end their steps at different places.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

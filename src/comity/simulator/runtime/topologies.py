@@ -8,8 +8,6 @@ these are round trips: 123 ms one way between Dallas and Frankfurt would be thre
 much fibre. A one-way delay here is half of what is published for its direction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import permutations
 from types import MappingProxyType

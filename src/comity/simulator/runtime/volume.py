@@ -1,7 +1,5 @@
 """The identity of a simulated node's data directory, and which peers' directory IDs it should have stored."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.simulator.runtime.disk import Disk

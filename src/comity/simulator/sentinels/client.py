@@ -1,7 +1,5 @@
 """A client that asks a node questions and may subscribe to its switches, on one RESP3 connection."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.simulator.errors import ViolationFound

@@ -1,7 +1,5 @@
 """Plans the Sentinel part of a seed: a few changes, each of which ends before the next begins."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

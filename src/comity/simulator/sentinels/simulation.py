@@ -1,7 +1,5 @@
 """Moves leaders and takes nodes away, while a Sentinel client at every node checks its answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Checks which clients the nodes disconnect during a long partition."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.simulator.errors import ViolationFound

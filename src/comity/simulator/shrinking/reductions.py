@@ -2,8 +2,6 @@
 `shrinker` to try.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Shrinking: minimization of a failing case to a small reproducer with the same kind of violation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from itertools import islice

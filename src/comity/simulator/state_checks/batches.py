@@ -1,7 +1,5 @@
 """A node's batches are executed once and in order, and not behind a freeze or under a settled ticket."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

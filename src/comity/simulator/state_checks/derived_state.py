@@ -4,8 +4,6 @@ All replicas make the same mistake in such state, so their digests agree. Client
 time either: a stale entry in the expiry index does harm only when it is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 from typing import NoReturn

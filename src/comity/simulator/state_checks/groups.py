@@ -1,7 +1,5 @@
 """The model of one group, and the checks of the commands in a log entry that no replica has applied yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

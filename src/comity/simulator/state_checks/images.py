@@ -1,7 +1,5 @@
 """Reads a replica's state without filling a cache, counting a step or costing virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

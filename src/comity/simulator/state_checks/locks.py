@@ -1,7 +1,5 @@
 """A replica's locks are derived from its votes, so a leaked or missing one shows in no stored state."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from comity.simulator.state_checks.images import context_of

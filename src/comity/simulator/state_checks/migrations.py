@@ -3,8 +3,6 @@
 Logs and external backends are compared. Leaderless groups have no single state at that moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.formats.keyspace_names import key_prefix

@@ -1,7 +1,5 @@
 """A transaction or a script commits only if what it has read is unchanged."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Observes the state machines of all log replicas of a cluster, and compares them with each other."""
 
-from __future__ import annotations
-
 from xxhash import xxh3_64_intdigest
 
 from comity.node.groups.local import Replica

@@ -1,7 +1,5 @@
 """A request with an ID is executed at most once by a group and by the groups that take over its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What the checks of a single logged command have in common."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from comity.store.command import Apply

@@ -1,7 +1,5 @@
 """Opens a copy of what a group has stored, as a restart would, and sends it late and repeated requests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the checks need to know about the cluster that they observe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 

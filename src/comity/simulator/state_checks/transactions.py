@@ -1,7 +1,5 @@
 """Two-phase commit: votes are final, all shards reach one outcome, and locked keys do not change."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Such a key is still stored when the script's writes are applied, and those run at a time at which it is alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

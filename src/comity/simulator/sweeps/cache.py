@@ -1,7 +1,5 @@
 """The entries of one sweep, and the clients that use them beside its script."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

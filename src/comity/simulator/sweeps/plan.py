@@ -4,8 +4,6 @@ A *sweep* is a script that lists a cache's entries and deletes some, while other
 Meanwhile, clients at every node read what has just expired, read a key that stays, and set TTLs.
 """
 
-from __future__ import annotations
-
 from comity.replica import SeededRng
 from comity.simulator.settings import Case, Settings, Sweep
 

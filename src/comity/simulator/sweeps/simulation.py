@@ -1,7 +1,5 @@
 """Runs a sweep, and checks that its script finishes before the entries have stopped expiring."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

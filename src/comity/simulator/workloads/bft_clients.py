@@ -1,7 +1,5 @@
 """Simulated BFT clients, which send each signed request to all replicas and wait for matching replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import hiredis

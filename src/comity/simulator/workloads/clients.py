@@ -1,7 +1,5 @@
 """Simulated clients that speak RESP to one node at a time and record a history of their operations."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

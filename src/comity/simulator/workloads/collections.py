@@ -5,8 +5,6 @@ its elements, a hash field that any client saw expire must never reappear, and q
 duplicate elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The RESP connection on which all simulated clients are built."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Workload generation: the clients and operations of a case, derived from its seed before the run."""
 
-from __future__ import annotations
-
 from comity.replica import SeededRng
 from comity.simulator.settings import Client, Operation
 from comity.simulator.sim_profiles import Trial

@@ -1,7 +1,5 @@
 """What one Redis server promises a subscriber: every message, once, and in real-time order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.replica import NEVER

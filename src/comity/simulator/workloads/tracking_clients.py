@@ -2,8 +2,6 @@
 duplicated or reordered messages.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -4,8 +4,6 @@ Half of the keys are in `default` and half in the keyspace under test, which may
 history is checked for strict serializability, and the account balances must always sum to zero.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

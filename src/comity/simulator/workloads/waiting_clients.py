@@ -4,8 +4,6 @@ A blocked client or a subscriber of notifications must get an error or be discon
 off. A subscriber that is never disconnected must see every write. See `Settings.waiting_clients`.
 """
 
-from __future__ import annotations
-
 from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.dynamic_config import PARTIAL_NOTIFICATIONS

@@ -4,8 +4,6 @@ A record is *portable* if it is the whole value: a string, or a hash, list, set 
 and no field TTLs. Other values are copied with `copy_commands`.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

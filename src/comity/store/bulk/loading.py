@@ -1,7 +1,5 @@
 """Stores many keys at once, with the effect that `CommandContext.put` has on each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 

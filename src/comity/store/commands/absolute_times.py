@@ -8,8 +8,6 @@ Every path asks `has_passed_time`. Busy paths ask only while a log is ahead. Wha
 in advance is left to `machine.passed_times`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 

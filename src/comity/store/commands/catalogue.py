@@ -1,7 +1,5 @@
 """The internal command with which the metadata group updates the keyspace catalogue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats.resp import OK

@@ -3,8 +3,6 @@
 A group stores one database, so the client's node coordinates these commands instead of passing them to a log.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from comity.formats.versions import FIRST

@@ -1,7 +1,5 @@
 """The script forms of the commands that take a key of any type."""
 
-from __future__ import annotations
-
 from comity.store.compat.arguments import recurring_integer
 from comity.store.compat.replies import ZERO
 from comity.store.script_forms import (

@@ -1,7 +1,5 @@
 """DUMP, RESTORE and COMITY.RESTORE, which use Redis's RDB serialization."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import repeat

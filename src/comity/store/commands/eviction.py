@@ -1,7 +1,5 @@
 """The internal command that evicts keys from a cache keyspace."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats.resp import integer as number

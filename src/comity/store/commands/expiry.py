@@ -1,7 +1,5 @@
 """TTL commands. Expiry is decided by the log's timestamps, never by a local clock."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.formats.resp import integer as number

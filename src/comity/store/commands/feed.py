@@ -1,7 +1,5 @@
 """The internal commands that configure and read a group's change feed; see `comity.store.feed`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.resp import OK

@@ -3,8 +3,6 @@
 The numbers are stored like the reply to a request, and so are kept for as long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """COMITY.COUNT, a group's part of a DBSIZE that covers several groups; see `node.txn.route.key_counts`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.resp import bulk

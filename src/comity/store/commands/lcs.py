@@ -1,7 +1,5 @@
 """LCS: the longest common subsequence of two strings."""
 
-from __future__ import annotations
-
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
 from comity.store.command import READ_ACCESS, TWO_KEYS, command

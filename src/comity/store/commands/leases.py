@@ -1,7 +1,5 @@
 """COMITY.LEASE, and the restart of leases after an outage. `state.lease_table` has the rule."""
 
-from __future__ import annotations
-
 from comity.formats.resp import integer
 from comity.formats.versions import WITH_LEASE_TTLS
 from comity.store.command import ONE_KEY, UPDATE_ACCESS, command

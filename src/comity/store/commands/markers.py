@@ -3,8 +3,6 @@
 A restart or a snapshot makes a replica forget its markers, so their flushes stay separate events.
 """
 
-from __future__ import annotations
-
 from comity.formats import resp
 from comity.store.command import command
 from comity.store.old_formats import WITH_MERGED_FLUSHES

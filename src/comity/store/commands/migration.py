@@ -1,7 +1,5 @@
 """Internal commands that migrate keys between replication groups. Clients cannot send them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import wraps
 from itertools import chain, groupby

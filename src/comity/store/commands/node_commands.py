@@ -5,8 +5,6 @@ COMMAND and the replay of a log need the whole table without a node. `python -m 
 copies the declarations to `node_commands.json`, and a test fails if that file is out of date.
 """
 
-from __future__ import annotations
-
 import json
 from importlib.resources import files
 from typing import Any

@@ -1,7 +1,5 @@
 """OBJECT and MEMORY, which inspect a value. Encoding names are those that Redis would report."""
 
-from __future__ import annotations
-
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_IDLE_TIME_ERROR

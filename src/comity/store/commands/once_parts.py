@@ -11,8 +11,6 @@ own. So has each in an external backend, whose rows are not limited.
 A retry is looked up in both places in every format, because nodes learn of an upgrade at different times.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ the owner of the first key. It votes against a retry, and returns the first repl
 is the one that a single group would keep, so a retry is recognized after a split or a merge too.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Such a group keeps no locks or votes. Unlike the steps of two-phase commit, the command must not be repeated.
 """
 
-from __future__ import annotations
-
 from comity.store.command import command
 from comity.store.commands.two_phase import DECIDE, decide, prepare
 from comity.store.old_formats import WITH_BACKEND_TRANSACTIONS

@@ -3,8 +3,6 @@
 Nodes send the command from format 8 on, in migrations and in commands that span groups. Clients cannot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import zip_longest
 from typing import Any, TypeGuard

@@ -1,7 +1,5 @@
 """COMITY.RANGE, which scans the keys of a range-partitioned keyspace in byte order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ which commands ran, so while notifications or change feeds are on, a report prec
 replace those of the copies.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.resp import OK

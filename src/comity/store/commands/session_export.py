@@ -4,8 +4,6 @@ A position is one byte for the stage, followed by the client ID or tombstone at 
 Tombstones come last, so a session that is evicted between two pages is still found.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

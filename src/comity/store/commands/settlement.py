@@ -1,7 +1,5 @@
 """COMITY.SETTLE, which ends an attempt of a proxied request; see `sessions.tickets`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.resp import OK

@@ -3,8 +3,6 @@
 The handlers serve groups with one value for each key; `node.groups.keyed.siblings` serves the others.
 """
 
-from __future__ import annotations
-
 from comity.formats import resp
 from comity.formats.versions import FIRST
 from comity.store.command import ONE_KEY, command

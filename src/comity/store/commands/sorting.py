@@ -1,7 +1,5 @@
 """SORT, which orders the elements of a list, set or sorted set by value or by other keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
 

@@ -4,8 +4,6 @@ A transaction past a hard limit must have no effect, and applied commands cannot
 tries the commands on an overlay, unless the sizes of their keys show that they stay within the limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ deletion], from `StateMachine.versions`. Each command is a list of arguments, or
 node has already computed (such as for PING). From format 14 on, the `RequestId` of CLIENT ONCE may follow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import starmap
 

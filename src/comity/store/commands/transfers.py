@@ -3,8 +3,6 @@
 Nodes log them since cluster format 9.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats.resp import OK

@@ -3,8 +3,6 @@
 See `comity.protocols.two_phase` for the protocol, and `comity.store.state.txn_table` for the stored state.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from operator import itemgetter, methodcaller

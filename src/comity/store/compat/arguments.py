@@ -1,7 +1,5 @@
 """Redis-compatible argument parsing and argument errors."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from comity.store.errors import CommandError

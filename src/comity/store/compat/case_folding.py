@@ -3,8 +3,6 @@
 Indexed words are replicated state. `str.lower` would make them depend on the Python version.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 

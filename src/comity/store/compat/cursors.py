@@ -12,8 +12,6 @@ its position. If it would then not advance, it keeps 46 and is longer, but still
 In a log entry before format 9, a cursor is the whole position.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.formats.versions import WITH_CURSOR_ORDERS

@@ -1,7 +1,5 @@
 """The forms and conditions of expiry times, which the commands for keys and for hash fields share."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 CONDITIONS = frozenset({b"NX", b"XX", b"GT", b"LT"})

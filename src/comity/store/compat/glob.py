@@ -4,8 +4,6 @@ r"""Redis's glob patterns, as KEYS and SCAN ... MATCH use them, compiled to regu
 as it is. An unfinished set ends at the end of the pattern; a range may be written backwards.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache

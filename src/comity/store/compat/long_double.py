@@ -5,8 +5,6 @@ rounded to nearest, ties to even; replicas must agree whatever machine they run 
 A value is (significand, exponent), meaning significand * 2**exponent, with |significand| < 2**64.
 """
 
-from __future__ import annotations
-
 import re
 
 Value = tuple[int, int]

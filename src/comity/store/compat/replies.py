@@ -1,7 +1,5 @@
 """Fast encoders for the state machine's most common replies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import itemgetter
 

@@ -16,8 +16,6 @@ register and deadline are each totally ordered by position, so an entry is a lat
 entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

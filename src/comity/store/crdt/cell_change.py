@@ -1,7 +1,5 @@
 """The delta mutators of one cell. `comity.blocks.crdts` uses them too, so they import no command."""
 
-from __future__ import annotations
-
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, OVERFLOW
 from comity.store.crdt.cell import (
     STAMP_LIMIT,

@@ -9,8 +9,6 @@ Concurrent writes of different types to one key are all kept. Clients see the fi
 sorted set; the next appears after a deletion that had not seen it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ All writes of one operation share a dot (node ID and write counter), and only th
 published, so intermediate states need not be monotonic.
 """
 
-from __future__ import annotations
-
 from comity.store.crdt.cell import content, expiry_ms
 from comity.store.crdt.cell_change import Change
 from comity.store.crdt.cells import OWN_CELL_NAME, Cells, element_bytes, elements, kind_of, value_of

@@ -1,7 +1,5 @@
 """Runs the store's ordinary command handlers on one CRDT key, and rejects commands that cannot merge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from types import MappingProxyType

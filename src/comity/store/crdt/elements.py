@@ -3,8 +3,6 @@
 An add is recorded even if the element already exists, so that it wins over a concurrent removal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from comity.formats.resp import OK

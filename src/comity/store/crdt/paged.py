@@ -10,8 +10,6 @@ This form never leaves its replica. Peers get maps of cells (see `cells`), and a
 a valid delta. So replicas need not agree on which keys are paged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from typing import Any

@@ -1,7 +1,5 @@
 """Commands of a gossip keyspace as delta-mutators of a join semilattice (Almeida, Shoker & Baquero 2018)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple

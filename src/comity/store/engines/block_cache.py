@@ -9,8 +9,6 @@ RocksDB can also keep whole filters in the block cache. Once they no longer fit,
 hundreds of kilobytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from rocksdict import Cache, Rdict, ReadOptions

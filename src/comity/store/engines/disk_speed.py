@@ -4,8 +4,6 @@ A read from the page cache is much cheaper than a switch of threads, and a read 
 dearer. The engine cannot tell them apart in advance, so the loop measures its own reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.units import MICROSECOND_NS, SECOND_NS

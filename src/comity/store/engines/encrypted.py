@@ -10,8 +10,6 @@ Encrypted tables do not compress. Encrypting the hashes would give each node a d
 encrypting files by offset would reuse a key stream after a torn write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from typing import Protocol

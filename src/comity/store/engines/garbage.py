@@ -5,8 +5,6 @@ last level. RocksDB moves data down only when a level is full, which tiny tombst
 own compaction on deletion ignores the size of the tables below, and so writes many times as much.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from operator import attrgetter

@@ -4,8 +4,6 @@ A snapshot arrives in key order, so its tables do not overlap. RocksDB adds (ing
 without a memtable or a compaction. An ingestion waits for the disk with the GIL held, so nodes do not use it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Lists the first keys of a range in slices. Some engines can do so without copying every record."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -22,8 +22,6 @@ and Merkle trees, but key ranges are not. FLUSHALL increments the generation, so
 data size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import repeat
 from operator import itemgetter

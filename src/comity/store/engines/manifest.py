@@ -6,8 +6,6 @@ the length and checksum of the part that is known to be durable. The mark is not
 or damaged, it only proves less.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """An in-memory storage engine for tests, simulation and data that need not survive the process."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ Sorted records of keys and expiry times are packed into blocks, so that storage 
 block. Later changes are stored one by one, and hide the packed records. A lookup has to decode a whole block.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge

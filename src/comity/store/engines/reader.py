@@ -8,8 +8,6 @@ A fetched record stands in for the engine, below all layers of the cache. A late
 and it becomes stale only when the engine changes: see `RecordReader.forget`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
 from typing import TypeVar

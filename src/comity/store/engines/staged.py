@@ -3,8 +3,6 @@
 A cache reads through a `StagedEngine` only while there are such records, so other reads pay nothing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from heapq import merge

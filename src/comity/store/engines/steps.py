@@ -8,8 +8,6 @@ number of keys nor their size says anything about the deleted ones.
 Replicas hold different deleted records, so no replicated state may depend on where a window ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from comity.store.engines import EngineReader, EngineView, layout

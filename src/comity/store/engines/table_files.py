@@ -5,8 +5,6 @@ ranges. A table (SST file) is a sequence of blocks, each followed by a compressi
 footer points to a directory of blocks, among which is the index of the data blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from struct import Struct
 

@@ -5,8 +5,6 @@ memtable has a key in its range, and that flush must not meet a write in progres
 such a key there, and writes nothing more until the memtable is empty: then the one flush has happened.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

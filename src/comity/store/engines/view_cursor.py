@@ -11,8 +11,6 @@ Unlike `steps.scan_in_steps`, this serves threads that need not pause. It works 
 also split the keys that expired in the same millisecond.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Generator
 from typing import cast

@@ -7,8 +7,6 @@ A record holds the digest of the positions before it, and its own CRC-32 is the 
 a reader's digest can be checked whenever its next record is retained, and costs no further read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator

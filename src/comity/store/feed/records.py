@@ -6,8 +6,6 @@ A position alone does not name a history, because servers that return to a disk 
 again. So from format 16 on each position has a digest of all records up to it. `NO_DIGEST` precedes those.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Redis ACL categories, such as @read and @dangerous."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

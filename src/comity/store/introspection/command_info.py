@@ -1,7 +1,5 @@
 """Replies to COMMAND and its subcommands, generated from the command table."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from comity.formats.resp import array, bulk, integer, mapping, members, null, simple

@@ -3,8 +3,6 @@
 Run as `python -m comity.store.introspection.reference > docs/reference/commands.md`.
 """
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Iterable

@@ -6,8 +6,6 @@
 Upper-case words are literal tokens; anything else names a value.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

@@ -6,8 +6,6 @@ event-loop iteration (turn) form one WAL record, numbered consecutively from 1. 
 values with the number of the last record they include. Recovery replays the records after that number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 

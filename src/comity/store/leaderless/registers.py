@@ -8,8 +8,6 @@ its register, and 128 is then added to its `kind`.
 Only values are replicated. A payload stays on the node that received the request, so it is never encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from struct import Struct

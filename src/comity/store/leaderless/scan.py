@@ -4,8 +4,6 @@ A pattern with a literal prefix before its first colon targets that keyspace: `c
 target `carts`. Any other pattern targets all keyspaces, as commands without a key do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from comity.replica.walks import PAUSE

@@ -1,7 +1,5 @@
 """Command semantics for leaderless keyspaces: their size limits, and how commands become payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from comity.formats.versions import SUPPORTED

@@ -4,8 +4,6 @@ The log index of a key's last write is part of its record. Reads change no repli
 remembers them here, in memory. Keys are kept as 64-bit hashes, whatever their length.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

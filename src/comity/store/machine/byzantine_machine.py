@@ -4,8 +4,6 @@ Replies to signed requests and snapshots must be byte-identical on all replicas,
 A faulty leader can put anything into the log, so commands that clients may not send are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 import msgspec

@@ -24,8 +24,6 @@ Rejected alternatives:
 - PyStemmer. It would shorten the work without bounding it, and its stems would become part of the format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Digests of a group's logical state, independent of how it is cached and stored."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from itertools import chain, islice, zip_longest
 

@@ -1,7 +1,5 @@
 """Lists the keys and the plain commands in a log entry or request, so that their records can be fetched."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of

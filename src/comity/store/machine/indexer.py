@@ -4,8 +4,6 @@ Like the recorder, the indexer takes the place of the `ChangeFeed` in the contex
 pays nothing for it. The constants here decide what a log entry does, and so are part of the cluster format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """Checks whether commands touch keys that a cross-shard transaction has locked (see `txn_table`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 

@@ -8,8 +8,6 @@ applied state. A long one leaves its pipeline's batch, or moves a MULTI that onl
 one runs twice, and keeps its shared round trip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import cast
 

@@ -1,7 +1,5 @@
 """A transaction that only reads, run as one long read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from comity.formats.resp import array

@@ -4,8 +4,6 @@ Every key is copied once, in hash order, and again after each change. Changes ar
 set at flush time, so tracking adds no cost to individual writes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice

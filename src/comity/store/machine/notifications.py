@@ -1,7 +1,5 @@
 """Derives Redis keyspace notifications from key changes, as the `event` of each command describes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.store.command_table import INTERNAL, find

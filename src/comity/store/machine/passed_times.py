@@ -5,8 +5,6 @@ its replica has missed entries, or if the clocks are corrected after it has acce
 shows both times, because its stamp is the leader's clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

@@ -8,8 +8,6 @@ Events are replicated state, and their names come from `Command.event`. So a cha
 cluster format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 

@@ -4,8 +4,6 @@ The keys follow from the arguments. Which rows of a large collection or an index
 the data, so such a command is *rehearsed*: it runs on an overlay that is then discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

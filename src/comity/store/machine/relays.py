@@ -1,7 +1,5 @@
 """The chain through which commands report their changes: the indexer, the recorder, and then the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.store.execution import FailureHandler

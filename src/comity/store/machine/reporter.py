@@ -1,7 +1,5 @@
 """Collects the events of commands that run on fetched keys, for the groups that will commit their writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

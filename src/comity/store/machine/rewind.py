@@ -1,7 +1,5 @@
 """Moves a group's replicated clock back after the nodes' clocks ran ahead; see `Proposal.rewind_ttl_ms`."""
 
-from __future__ import annotations
-
 from comity.store.state.change_feed import EXPIRED
 from comity.store.state.context import CommandContext
 from comity.store.state.expiry import Entry, ExpiryIndex

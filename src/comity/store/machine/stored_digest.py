@@ -5,8 +5,6 @@ format in which they were written, and the shape of a tree depends on the releas
 family of records has a function that yields only its logical content.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Executes a batch that has proxied writes, and records their replies; see `sessions.tickets`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 

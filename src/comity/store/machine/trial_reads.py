@@ -4,8 +4,6 @@ No command estimates its cost, so the reads of large keys are tried on the appli
 are discarded. The result only chooses a path. Either path gives a correct reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import itemgetter, methodcaller
 

@@ -1,7 +1,5 @@
 """Payloads with which a node reclaims expired data in a leaderless keyspace. No client can send them."""
 
-from __future__ import annotations
-
 import msgspec
 
 UNFINISHED = b"+UNFINISHED\r\n"

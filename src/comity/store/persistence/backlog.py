@@ -7,8 +7,6 @@ A backlog in WAL segments stores only its runs. They take the place of block 0, 
 not know them deletes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from struct import Struct

@@ -1,7 +1,5 @@
 """The meta record of a group: its applied log position and its counters."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.versions import FIRST, SUPPORTED

@@ -5,8 +5,6 @@ chunks. A value larger than a chunk is split into chunks of its own. A cursor (a
 key's value) marks the start of the next chunk, so transfers can resume.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from operator import ge

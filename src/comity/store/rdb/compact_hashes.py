@@ -4,8 +4,6 @@ A compact hash has only values, and shares the names of its fields in a template
 template once, before its keys. A DUMP payload includes the names.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Reads RDB data from a sequence of chunks, in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.formats.errors import FormatError

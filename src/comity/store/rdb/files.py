@@ -3,8 +3,6 @@
 A small value is not decoded but cut out as a DUMP payload. The caller decodes a large one from the reader.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The two flavors of RDB. They agree up to RDB version 11, and number their later types differently."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 FIRST_VALKEY_VERSION = 80

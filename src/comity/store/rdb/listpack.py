@@ -8,8 +8,6 @@ Each element of a listpack ends with its size, the back-length. Three sizes have
 form, and an element of such a size has no other encoding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError

@@ -1,7 +1,5 @@
 """What an RDB file reveals of the data that modules keep outside keys, such as search indexes."""
 
-from __future__ import annotations
-
 import re
 
 from comity.formats.errors import FormatError

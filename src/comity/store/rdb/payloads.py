@@ -1,7 +1,5 @@
 """DUMP payloads: an RDB type, a value, and a footer with the RDB version and a checksum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.store.rdb.crc64 import crc64

@@ -1,7 +1,5 @@
 """Reads the lengths, strings and containers of RDB data, from which each type decodes its values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from comity.formats.errors import FormatError

@@ -1,7 +1,5 @@
 """Reads consecutive small keys of an RDB file at once, which costs far less than an `Entry` for each."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from comity.formats.errors import FormatError

@@ -1,7 +1,5 @@
 """Finds the end of a value in an RDB file without decoding it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from string import ascii_lowercase, ascii_uppercase, digits
 

@@ -1,7 +1,5 @@
 """The RDB encodings of lengths and strings, from which each type builds that of its values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The overlay of a cross-shard request, which may select other databases and move keys between them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from itertools import takewhile

@@ -4,8 +4,6 @@ A node runs commands on an `overlay`, and logs the versions of the keys read tog
 writes. Each replica validates the versions and then applies all of the writes, or none.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The fast path of `redis.call`, for ordinary commands. Scripts spend most of their time there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.store.command import ALL_KEYS, TWO_KEYS, Apply, Command

@@ -4,8 +4,6 @@ A key of a local replica can be borrowed instead, at the moment that a command n
 the replica, so it is valid for one uninterrupted run only.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -2,8 +2,6 @@
 effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

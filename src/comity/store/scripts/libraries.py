@@ -1,7 +1,5 @@
 """Redis function libraries: their shebang line, and the FUNCTION DUMP format."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What one request remembers between its listings, so that each page of a loop costs only what it visits."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice

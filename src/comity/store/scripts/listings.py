@@ -10,8 +10,6 @@ the result, and the listing is not repeated.
 Comparing digests in two reads outside the log would miss a key that moves to another shard and back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec

@@ -6,8 +6,6 @@ handler on that key would have settled them. Keyspace notifications and change f
 they need the original writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import itemgetter
 

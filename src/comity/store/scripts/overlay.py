@@ -4,8 +4,6 @@ The overlay records the version of each key read, and the write commands execute
 (SPOP, or XADD with a generated ID) are recorded in a deterministic form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from operator import itemgetter

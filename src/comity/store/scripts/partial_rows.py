@@ -1,7 +1,5 @@
 """Holds the B-tree nodes (rows) of large collections that were fetched only in part from other groups."""
 
-from __future__ import annotations
-
 from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
 from comity.store.values.node import ENTRY_BYTES, Node

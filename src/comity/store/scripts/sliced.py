@@ -4,8 +4,6 @@ Lua 5.1 cannot yield from a hook or across `pcall`, so the function gets a threa
 second stack. The thread and its caller never run at the same time, and so they share state without locks.
 """
 
-from __future__ import annotations
-
 import threading  # noqa: TID251  # Nothing runs concurrently, so the node stays deterministic.
 from collections.abc import Callable
 

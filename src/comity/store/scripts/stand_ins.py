@@ -1,7 +1,5 @@
 """Made-up replies that keep a script's loop going, so that one run shows many of the keys that it lacks."""
 
-from __future__ import annotations
-
 STAND_INS_PER_REAL_REPLY = 8
 """Ends a loop that continues as long as its keys exist, and bounds what is fetched in vain."""
 

@@ -1,7 +1,5 @@
 """Takes back what discarded runs have done to the variables of a function library."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Replicas learn of catalogue changes at different times, so each shard adopts them through its own log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """The parser of FT.ALTER."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.store.errors import CommandError

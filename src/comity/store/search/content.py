@@ -1,7 +1,5 @@
 """The fields that FT.SEARCH returns of one document."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.store.search.query import Returned, Search

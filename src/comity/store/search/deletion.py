@@ -1,7 +1,5 @@
 """The internal command with which FT.DROPINDEX DD deletes a shard's documents, a few in each log entry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ each distance, to rule out most rows. The distances of the others are sums of do
 dimensions, which depend on nothing but the two vectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice, takewhile

@@ -4,8 +4,6 @@ The unit is the time to read one entry of a leaf. The nodes that a search loads 
 search would be long in a deep tree and short in a shallow one.
 """
 
-from __future__ import annotations
-
 from comity.store.errors import LimitError
 from comity.store.limits import ELEMENTS_SETTING, HELD_BYTES_PER_ELEMENT, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import CommandContext

@@ -4,8 +4,6 @@ They depend only on the definition, the stored value and the replicated time, an
 exception. As in Redis, a document with one unsuitable field is not indexed at all.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container
 from math import inf

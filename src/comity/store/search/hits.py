@@ -1,7 +1,5 @@
 """Executes a parsed search in one shard: orders its matches, and reads the content of some."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import chain
 

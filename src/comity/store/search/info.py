@@ -1,7 +1,5 @@
 """The reply to FT.INFO. Its names and shapes are those of Redis, from which libraries rebuild a schema."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats.resp import array, bulk, double, integer, mapping

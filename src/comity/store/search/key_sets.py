@@ -4,8 +4,6 @@ No operation handles a whole large set in one call, which would keep the interpr
 loop.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, filterfalse, islice

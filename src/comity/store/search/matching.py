@@ -1,7 +1,5 @@
 """Whether a document's indexed values satisfy a condition. This defines the meaning of a query."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

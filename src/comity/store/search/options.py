@@ -1,7 +1,5 @@
 """Reads the options of FT.CREATE and FT.SEARCH, and words their errors."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Hits are ordered by a sort key and then by their own key. A sort key is a byte s
 direction, and puts documents without a value last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, filterfalse, islice
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """What a shard tells the node that has asked it for a search, or for the size of an index."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

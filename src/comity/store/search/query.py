@@ -1,7 +1,5 @@
 """A parsed FT.SEARCH. A `field` is a position in `Definition.fields`, and text is already case-folded."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 

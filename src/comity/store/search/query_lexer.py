@@ -3,8 +3,6 @@
 Dialects 3 and 4 have the syntax of dialect 2.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

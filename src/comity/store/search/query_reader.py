@@ -1,7 +1,5 @@
 """A position in the tokens of a query, from which the parser reads names, numbers and parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from comity.store.errors import CommandError

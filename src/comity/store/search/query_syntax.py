@@ -7,8 +7,6 @@ token that begins the second one. So `-a b` excludes both words in dialect 1 and
 Pending operators are kept on a list, because client libraries nest one pair of parentheses per condition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The clauses of a query that search tags and numbers, and the patterns that tags share with words."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from math import inf, nextafter

@@ -1,7 +1,5 @@
 """The clauses of a query that search vectors: KNN, VECTOR_RANGE and their attributes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from comity.store.errors import CommandError

@@ -6,8 +6,6 @@ a deep page as large as all pages before it. So a shard sends content only for a
 learns the right windows from a first round without content, and merges only the pages of its last round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """The parser of FT.SEARCH."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

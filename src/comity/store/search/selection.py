@@ -5,8 +5,6 @@ part. Each further part then removes candidates: by its own entries if those are
 the candidates' values. So the cost follows the most selective part, whatever the size of the index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """The internal reads with which a node searches a shard, or asks it for the size of an index."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

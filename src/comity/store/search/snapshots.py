@@ -1,7 +1,5 @@
 """The internal reads with which a node checks that a shard is unchanged, and keeps a snapshot of it."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from msgspec.msgpack import encode

@@ -11,8 +11,6 @@ Escaping turns the byte 00 into 00 01. So no prefix starts with another, entries
 one term by key. A span is the range [low, high) of the entries that something selects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from struct import Struct
 

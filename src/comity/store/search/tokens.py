@@ -3,8 +3,6 @@
 The results are replicated state. Each step is one pass in C, because every replica runs it in the log.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from itertools import filterfalse

@@ -5,8 +5,6 @@ estimated in advance, from the lengths of the indexed fields. The estimate decid
 transaction runs, so it depends only on replicated state, and its constants are part of the cluster format.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

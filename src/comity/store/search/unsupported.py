@@ -1,7 +1,5 @@
 """The commands of the search modules of Redis and Valkey that comity lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

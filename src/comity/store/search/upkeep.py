@@ -7,8 +7,6 @@ Work is measured in visits, the unit of `ReplicatedLimits.visited_per_entry`. It
 steps of background indexing end, so the constants here are part of the cluster format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The cached vectors of one field in one shard. This module imports NumPy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from math import nan
 

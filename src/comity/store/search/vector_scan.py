@@ -4,8 +4,6 @@ A cache that is too small holds the first keys, and the others are read by every
 NumPy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -5,8 +5,6 @@ and one minus the cosine for COSINE. A zero vector has the cosine 0 with every v
 a number counts as infinite. Distances and radii are rounded to 32 bits, except in a FLOAT64 field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import inf
 

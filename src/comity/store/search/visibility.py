@@ -6,8 +6,6 @@ away. The trees list all three kinds, so a count remains exact without reading t
 A document that is too large for the trees is found like a hash that has lost fields: by reading it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from functools import cached_property, partial
 from itertools import chain

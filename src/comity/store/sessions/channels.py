@@ -1,7 +1,5 @@
 """Accounts for the rows of a session table that are channels of `tickets`, which have room of their own."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from operator import attrgetter

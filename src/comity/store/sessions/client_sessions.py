@@ -9,8 +9,6 @@ From format 8 on, requests are recorded as `receipts`, which carry a digest of t
 earlier have no digest. They stay beside the receipts and are matched by sequence alone.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ stores a 16-byte hash of the client ID (a "trace") under the current time period
 log's timestamps, identically on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 

@@ -10,8 +10,6 @@ group, either its receipt is kept, or its sequence is at most the floor of its s
 that a thousand requests to one keyspace do not make sequence 1 look like an old retry in another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain

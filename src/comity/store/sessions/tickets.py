@@ -10,8 +10,6 @@ Replies stay until the channel's next ticket. Once those of one proxy fill its r
 fenced before they execute anything more. It then releases the tickets that it has finished, and tries again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 The feed is not replicated state. Each node collects it while applying entries, and only if it has listeners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 

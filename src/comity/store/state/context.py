@@ -1,7 +1,5 @@
 """The execution context of commands: one group's keys, at the time and index of the entry being applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, repeat
 from typing import Any, NamedTuple

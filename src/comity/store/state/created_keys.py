@@ -1,7 +1,5 @@
 """The keys that a group has created since a flush, in the order of scans."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

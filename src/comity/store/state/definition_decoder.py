@@ -1,7 +1,5 @@
 """Decodes the definitions of search indexes, which every catalogue and every shard's log repeats in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

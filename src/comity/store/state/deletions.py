@@ -11,8 +11,6 @@ of groups, so each flush releases the full blocks, which the engine has, and pac
 The markers of destructive commands are only in memory; see `commands.markers`.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ that finds the key gone, but its other shards may not be locked yet. Such a read
 decision. Locked keys are not reclaimed, so replicas at the same log index agree on which reads these are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.formats.versions import SUPPORTED

@@ -4,8 +4,6 @@ The engine holds the index as of the last flush. Memory holds the entries added 
 find the earliest), the entries removed, and the same two sets for a flush in progress.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush

@@ -1,7 +1,5 @@
 """What FT.CREATE defines. The catalogue, log entries and shards store these structures."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

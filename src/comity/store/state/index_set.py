@@ -1,7 +1,5 @@
 """All search indexes of a shard, and their records in the storage engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The names of the changed keys that a migration has yet to copy, within a memory limit."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The engine has a filter in each of its files, so its lookup of a missing key get
 filter exists only in memory, and so only for a group that was empty when this process opened it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from operator import itemgetter

@@ -8,8 +8,6 @@ The expiry of a field changes a hash without a write. From format 14 on, a hash 
 not reclaimed yet therefore reports a negative version, which changes with each further expiry.
 """
 
-from __future__ import annotations
-
 from xxhash import xxh3_64_intdigest
 
 INDEX_BITS = 44

@@ -7,8 +7,6 @@ not have renewed either, and the lease starts again in full. A lease that is ren
 A lease only ever gets longer here, so its holder may still count from its last renewal.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tests the names of keys against a pattern, so that a walk need not decode the records of the others."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache

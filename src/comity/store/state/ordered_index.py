@@ -5,8 +5,6 @@ from each key to its expiry time, which is updated and flushed with the keys. It
 its other nodes are stored like those of large collections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """A mapping that finds the keys with which a name starts."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 

@@ -6,8 +6,6 @@ apart from those of clients. The hash puts them at the end of a group's hash ord
 without a full scan and without a counter that every write would have to maintain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 

@@ -2,8 +2,6 @@
 passing each through `WriteBackCache.walk_step`, and leaves the rest to that: deleted keys and the page's end.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain, islice, takewhile

@@ -1,7 +1,5 @@
 """The views of a replica's state that searches keep between their reads. They are not replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol

@@ -4,8 +4,6 @@ The trees are a function of the stored keys. They include keys and hash fields t
 reclaimed yet, which a search finds through the entries for expiry times; see `search.terms`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

@@ -5,8 +5,6 @@ what a scan has learned outlives a flush: the earliest entries stay in memory, a
 say where they can be. Nothing between two spans is read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterator
 from itertools import filterfalse, pairwise

@@ -4,8 +4,6 @@ The protocol is in `comity.protocols.two_phase`. This table is replicated state.
 writes it in full.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
 

@@ -5,8 +5,6 @@ searches that run on views, under the cache's lock. Such a search first brings t
 its view, which may be an earlier one, by reading the keys that differ. So the loop never waits for the lock.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol

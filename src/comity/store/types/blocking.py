@@ -4,8 +4,6 @@ In the log and in transactions these never block: they pop what is available or 
 node does the waiting and retries them (`comity.node.dispatch.blocking.clients`).
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

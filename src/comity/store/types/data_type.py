@@ -1,7 +1,5 @@
 """What a data type provides to the code that handles values of any type. `registry` lists the types."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice

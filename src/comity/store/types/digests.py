@@ -5,8 +5,6 @@ sum of their hashes. So it needs no memory, and does not depend on the order of 
 are divided among commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """The transfer of hashes, lists, sets and sorted sets, each of which is a flat sequence of elements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain

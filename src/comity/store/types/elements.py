@@ -1,7 +1,5 @@
 """Helpers shared by the collection types: tree keys, size limits, replies, cursors and random sampling."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, zip_longest

@@ -4,8 +4,6 @@ One call of `sorted` on so many would hold the interpreter's lock for seconds, a
 at nearly every comparison.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from heapq import nlargest, nsmallest

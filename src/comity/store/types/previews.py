@@ -1,7 +1,5 @@
 """Helpers for the `Preview` of a type. A cell in the style "data" is the result of `shown`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any

@@ -1,7 +1,5 @@
 """The data types. Code outside their packages finds a type here, and never tests which one it has."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any

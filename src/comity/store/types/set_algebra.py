@@ -4,8 +4,6 @@ An intersection or difference iterates over one input and looks each of its memb
 sizes of the others do not matter. Log entries before format 8 are still limited by the sizes of all inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse
 

@@ -8,8 +8,6 @@ elements, and take the last of repeated ones.
 The order is empty for a set of integers, for a large collection, and before format 10.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache

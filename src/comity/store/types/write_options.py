@@ -1,7 +1,5 @@
 """The condition and expiry options that SET, MSETEX, HSETEX and similar commands share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

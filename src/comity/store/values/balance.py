@@ -1,7 +1,5 @@
 """The shape of a B-tree: how nodes are split, merged and bulk-loaded to stay within their size limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any

@@ -4,8 +4,6 @@ A hash gets these trees with its first field TTL. `Value.metadata` holds its ear
 in `CommandContext.field_expiry`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

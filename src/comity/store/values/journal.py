@@ -4,8 +4,6 @@ A journal is local to one node and is not part of the replicated state. Trees re
 registered in `Rows.journals` under the number of their value.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The B-tree nodes (rows) of a leaderless group. It has no log of commands, so its WAL holds the rows."""
 
-from __future__ import annotations
-
 from comity.store.values.node import Node
 from comity.store.values.rows import LAST_ROW, ROW_BITS, Rows, decode, encode_node, unpack_node
 

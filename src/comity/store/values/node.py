@@ -1,7 +1,5 @@
 """B-tree nodes of collection values."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from itertools import accumulate
 from typing import Any

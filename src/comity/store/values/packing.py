@@ -1,7 +1,5 @@
 """Holds millions of short items in encoded chunks, in a fraction of the memory of one object for each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice

@@ -5,8 +5,6 @@ length. Which strings are paged follows from the log alone, so it is the same on
 depends on it: code that reads a string takes a `String`, and uses only what both forms have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

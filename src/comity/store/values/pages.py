@@ -4,8 +4,6 @@ A page's key is its number. Bytes that are not stored are zeros, so a page may b
 array therefore takes constant time, and a change rewrites only the pages that it touches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import repeat
 from struct import Struct

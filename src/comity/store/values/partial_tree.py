@@ -4,8 +4,6 @@ A run that meets a missing node is discarded, and repeated after a fetch. It con
 that one fetch brings the nodes of many elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

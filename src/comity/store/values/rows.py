@@ -4,8 +4,6 @@ The cache has the same layers as `WriteBackCache`: dirty, flushing, hot, cold an
 a collection are contiguous, so one range deletion removes it whatever its size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice

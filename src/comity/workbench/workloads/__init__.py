@@ -1,7 +1,5 @@
 """The built-in workloads, each of which generates client requests and checks a guarantee."""
 
-from __future__ import annotations
-
 from comity.workbench.workloads.base import Workload
 from comity.workbench.workloads.broadcast import Broadcast
 from comity.workbench.workloads.echo import Echo

@@ -1,7 +1,5 @@
 """The `Workload` interface, and helpers for workload checkers."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """The broadcast workload: g-set with different message names, plus a topology message at startup."""
 
-from __future__ import annotations
-
 from comity.workbench.messages import Body
 from comity.workbench.topologies import neighbours
 from comity.workbench.workloads.g_set import GrowingSet

@@ -1,7 +1,5 @@
 """The echo workload: a first exercise that checks that a program speaks the protocol."""
 
-from __future__ import annotations
-
 from comity.checkers import History
 from comity.replica import SeededRng
 from comity.workbench.workloads.base import (

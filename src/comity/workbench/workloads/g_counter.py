@@ -1,7 +1,5 @@
 """The g-counter workload: a grow-only counter. Only the final reads are checked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

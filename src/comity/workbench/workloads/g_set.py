@@ -1,7 +1,5 @@
 """The g-set workload: a grow-only set. Reads may be stale until the final phase."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from statistics import median
 

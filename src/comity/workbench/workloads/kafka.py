@@ -4,8 +4,6 @@ It has its own checker because the kafka type in `comity.checkers` requires real
 workload does not guarantee, and ignores the offset at which a poll starts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The lin-kv workload: registers with read, write and compare-and-set."""
 
-from __future__ import annotations
-
 from comity.checkers import History
 from comity.replica import SeededRng
 from comity.workbench.messages import NO_SUCH_KEY

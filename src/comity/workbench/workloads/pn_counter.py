@@ -2,8 +2,6 @@
 be newer.
 """
 
-from __future__ import annotations
-
 from comity.workbench.workloads.g_counter import GrowingCounter
 
 

@@ -1,7 +1,5 @@
 """The txn-list-append workload: transactions on lists, whose reads reveal the order of earlier appends."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

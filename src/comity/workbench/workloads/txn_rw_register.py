@@ -2,8 +2,6 @@
 unknown.
 """
 
-from __future__ import annotations
-
 from comity.workbench.workloads.txn_list_append import ListAppend
 
 

@@ -1,7 +1,5 @@
 """The unique-ids workload. An ID may be any JSON value; the history records its canonical encoding."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.checkers import History, Operation

@@ -1,7 +1,5 @@
 """Generators of small random register histories, from nearly consistent to very inconsistent."""
 
-from __future__ import annotations
-
 import random
 
 from comity.checkers import Event, EventType, History, HistoryBuilder

@@ -3,8 +3,6 @@
 They follow the definitions literally and share only the history type with the real checkers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Six processes work on ten keys. Operations overlap only in `Regular` and `Safe`.
 number of its operation, so it is unique.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections import defaultdict

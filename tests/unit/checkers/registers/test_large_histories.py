@@ -2,8 +2,6 @@
 located.
 """
 
-from __future__ import annotations
-
 import pytest
 from tests.support.checkers.register_anomalies import PLANTS
 from tests.unit.checkers.registers.stores import STORES

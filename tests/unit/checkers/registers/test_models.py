@@ -1,7 +1,5 @@
 """Register consistency checkers agree with brute force on small histories and work on large ones."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The regular and safe register checkers and the staleness measure agree with brute force."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

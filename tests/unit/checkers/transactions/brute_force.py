@@ -6,8 +6,6 @@ other levels try every version order and look for the phenomena that Adya (1999)
 proscribe.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, field

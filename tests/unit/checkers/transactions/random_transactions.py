@@ -1,7 +1,5 @@
 """Generator of small random transaction histories from simulated stores at various isolation levels."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

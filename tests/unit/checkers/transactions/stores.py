@@ -4,8 +4,6 @@ A transaction reads, writes, or reads and then writes each of one to three keys.
 hundred writes, as in Elle's generators.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from dataclasses import dataclass, field

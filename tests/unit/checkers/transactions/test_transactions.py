@@ -1,7 +1,5 @@
 """The isolation checkers agree with brute force, and name each anomaly with a witness."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Typical wrong solutions, each made by one text substitution in the correct solution."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

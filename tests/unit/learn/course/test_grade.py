@@ -1,7 +1,5 @@
 """The grader passes correct solutions, fails wrong ones for the right reason, and cannot be cheated."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The FLP lab: its protocols are correct, its adversary is fair, and its bivalence checks are sound."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

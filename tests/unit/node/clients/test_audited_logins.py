@@ -1,7 +1,5 @@
 """Successful logins share writes of the audit log, without delaying or reordering other lines."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """Clients see current wording and no internal names, while frozen errors keep their bytes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Traces and the cluster status describe failed commands without their data, and leave out own traffic."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Under abusive client input, the node replies, stays up, and keeps its memory bounded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Pipelines in which one command could let later ones bypass a check, or that request expensive work."""
 
-from __future__ import annotations
-
 import base64
 import json
 

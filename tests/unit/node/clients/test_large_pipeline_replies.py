@@ -1,7 +1,5 @@
 """Pipelines get all their replies, however large, wherever their keys are and however full the node is."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies

@@ -1,7 +1,5 @@
 """Replies much larger than their requests arrive in order, with few of them in memory at once."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

@@ -1,7 +1,5 @@
 """A command inside CLIENT ONCE is counted, shown and audited as itself."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Only its owner changes a connection's state, and replication groups see nothing but requests."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

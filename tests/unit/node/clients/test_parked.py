@@ -1,7 +1,5 @@
 """Each parked command has a deadline of its own, and a rejected EXEC ends its transaction."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import OK, Client, started
 
 

@@ -1,7 +1,5 @@
 """CLIENT PAUSE WRITE holds up every way to write and no way to read, at a replica and at a gateway."""
 
-from __future__ import annotations
-
 from hashlib import sha1
 
 import pytest

@@ -1,7 +1,5 @@
 """At the limit on the memory of requests, large ones wait, none is lost, and small ones pass."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Every way to wait, against `timeout`, a disconnect and a shutdown."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """ACL CAT lists what a rule with the category allows."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 

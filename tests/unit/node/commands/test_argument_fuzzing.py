@@ -1,7 +1,5 @@
 """A node replies and stays up for arbitrary command arguments."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

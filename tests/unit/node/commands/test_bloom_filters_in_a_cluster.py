@@ -1,7 +1,5 @@
 """Bloom filters with the features of a cluster: modes, shards, scripts, permissions and upgrades."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster

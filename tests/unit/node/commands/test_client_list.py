@@ -1,7 +1,5 @@
 """Client IDs, and CLIENT LIST, KILL and UNBLOCK across nodes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import TextClient
 from tests.support.memory_cluster import Cluster

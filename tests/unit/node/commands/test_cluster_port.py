@@ -1,7 +1,5 @@
 """The Redis Cluster port: slot ownership and MOVED redirects."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

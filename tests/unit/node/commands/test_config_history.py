@@ -1,7 +1,5 @@
 """Configuration history, CONFIG UNDO, and per-node overrides."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

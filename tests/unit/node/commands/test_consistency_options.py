@@ -1,7 +1,5 @@
 """Per-connection and per-request options: COMITY.AT, COMITY.QUORUM and COMITY.SIBLINGS."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

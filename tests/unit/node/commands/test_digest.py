@@ -1,7 +1,5 @@
 """COMITY.DIGEST finds a keyspace by its name, whatever its groups are called."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

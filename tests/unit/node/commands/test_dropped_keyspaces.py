@@ -1,7 +1,5 @@
 """A keyspace whose drop has begun stays dropped, whatever other command overlaps the drop."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster

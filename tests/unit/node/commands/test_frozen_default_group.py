@@ -1,7 +1,5 @@
 """Catalogue commands wait, as data commands do, while the `default` group is frozen for a migration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

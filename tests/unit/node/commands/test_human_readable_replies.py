@@ -1,7 +1,5 @@
 """Human-readable replies are lines that redis-cli prints unchanged. JSON is available for programs."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

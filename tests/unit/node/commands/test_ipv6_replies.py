@@ -1,7 +1,5 @@
 """Replies write IPv6 addresses as Redis does, and limits by address apply to IPv6 clients."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """JSON documents with the features of a cluster: modes, shards, scripts, permissions and upgrades."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

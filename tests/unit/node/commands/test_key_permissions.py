@@ -1,7 +1,5 @@
 """Every COMITY command in the table either obeys key permissions, or is known to need none."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """COMITY.RANGE lists the keys of a range-partitioned keyspace in order, on any node."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Commands that the node handles itself reply as Redis 7.0.15 does."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster

@@ -1,7 +1,5 @@
 """Revisioned maps with the features of a cluster: blocking, modes, scripts, permissions and notifications."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 from tests.support.memory_client import OK, Client, started

@@ -1,7 +1,5 @@
 """A session that has used several connections can continue at any node."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

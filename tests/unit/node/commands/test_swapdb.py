@@ -1,7 +1,5 @@
 """SWAPDB exchanges two databases on all nodes at once, even on a node that has missed it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """CLIENT ONCE executes a request once, even if the client retries it after SWAPDB."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.slow_coordinator import delay

@@ -1,7 +1,5 @@
 """WAIT and WAITAOF count the replicas that have the connection's writes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster

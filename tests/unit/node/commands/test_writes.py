@@ -1,7 +1,5 @@
 """COMITY.WRITES: a write block, and a standby that accepts only its follower's writes."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """An upgrade finalizes itself after a day of running time, which these tests shorten to a few minutes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

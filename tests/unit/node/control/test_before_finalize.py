@@ -1,7 +1,5 @@
 """What nodes may store before an upgrade is finalized, and what they make of older data."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster

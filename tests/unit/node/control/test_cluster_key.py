@@ -1,7 +1,5 @@
 """The cluster key, which authenticates peers, is chosen once and is the same on all nodes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

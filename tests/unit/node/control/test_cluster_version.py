@@ -1,7 +1,5 @@
 """The cluster format version during a rolling upgrade."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A change that a member cannot confirm is reported as stored, with the name of that member."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

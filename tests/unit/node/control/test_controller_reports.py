@@ -1,7 +1,5 @@
 """The controller keeps the newest report of each member, and none of former members."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

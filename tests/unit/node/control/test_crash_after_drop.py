@@ -1,7 +1,5 @@
 """A node that crashes right after a keyspace drop restarts with a catalogue that still lists it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

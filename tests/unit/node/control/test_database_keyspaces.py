@@ -1,7 +1,5 @@
 """An operator gives a numbered database its own replication mode, shards and memory limit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A node whose disk hangs raises an alert, leaves its groups to the others, and returns by itself."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 

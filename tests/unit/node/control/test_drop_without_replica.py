@@ -1,7 +1,5 @@
 """KEYSPACE DROP ... DELETE while nodes, such as the keyspace's replicas, are unreachable."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

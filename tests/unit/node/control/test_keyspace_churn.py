@@ -4,8 +4,6 @@ Snapshots of the metadata group make nodes skip catalogue versions. Every client
 nodes must converge and serve the keyspace. The simulator checks separately that no data is lost.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

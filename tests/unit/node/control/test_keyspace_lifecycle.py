@@ -1,7 +1,5 @@
 """Creating, moving and dropping keyspaces during crashes and partitions leaves no stale state."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

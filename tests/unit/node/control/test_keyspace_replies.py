@@ -1,7 +1,5 @@
 """What holds once KEYSPACE CREATE or DROP has replied, even if a node stalls."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """A removed member stops serving, and other nodes take over its replicas."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.delayed_cluster import DelayedCluster
 from tests.support.memory_cluster import Cluster

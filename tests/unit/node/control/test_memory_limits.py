@@ -1,7 +1,5 @@
 """`maxmemory` in sharded and leaderless keyspaces, and the reports about settings that have no effect."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """When data below the floor is raised, and what a node tells its peers about its format."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.old_logs import OldCluster, command_entry, segment
 

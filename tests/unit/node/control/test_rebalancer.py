@@ -1,7 +1,5 @@
 """Automatic rebalancing, shard splits and merges, and zone-local reads."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

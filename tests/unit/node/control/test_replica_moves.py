@@ -1,7 +1,5 @@
 """Badly timed replica moves and member removals lose no data, and every move finishes."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

@@ -1,7 +1,5 @@
 """With several nodes on each of three machines, no two replicas of a shard share a machine."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader creates missing keyspaces from the configuration, and never alters existing ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

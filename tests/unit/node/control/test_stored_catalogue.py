@@ -1,7 +1,5 @@
 """A node that restarts without a majority, and the changes that it has missed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """A setting that a keyspace's replication mode cannot honour is rejected, whichever comes first."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

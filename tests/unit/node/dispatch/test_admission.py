@@ -1,7 +1,5 @@
 """Admission looks up each command once, whatever the shape of the pipeline."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

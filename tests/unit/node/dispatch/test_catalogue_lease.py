@@ -1,7 +1,5 @@
 """Once a change of the catalogue is acknowledged, no node answers from its earlier copy."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import call, clients

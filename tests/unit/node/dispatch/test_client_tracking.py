@@ -1,7 +1,5 @@
 """Client-side caching: a tracking client gets an invalidation for every changed key, or for all keys."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

@@ -1,7 +1,5 @@
 """Listings and counts cover every keyspace, and have each key once."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A transient failure never leaves a client in a state other than the one that it asked for."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import encode

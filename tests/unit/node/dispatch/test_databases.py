@@ -1,7 +1,5 @@
 """Numbered databases: selection, creation on the first write, isolation and flushing."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

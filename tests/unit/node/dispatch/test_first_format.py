@@ -1,7 +1,5 @@
 """A starting node holds its clients' commands until it has the cluster's format and catalogue."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster

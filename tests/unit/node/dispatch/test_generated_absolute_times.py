@@ -3,8 +3,6 @@
 The commands are derived from their syntax in the command table, so a new one is covered too.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """An internal error in a command affects only the client that sent it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """Scatter-gather: each group executes its part of a multi-key command, and the replies are merged."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

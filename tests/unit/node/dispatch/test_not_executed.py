@@ -1,7 +1,5 @@
 """An error that says "nothing was done" is true of every attempt and every part of its command."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started

@@ -1,7 +1,5 @@
 """An overloaded cluster makes clients wait in turn, and only a shard that has stopped answers with errors."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 
 import pytest

@@ -1,7 +1,5 @@
 """Keys and values that the first release stored, and that exceed today's limits, stay usable."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.memory_cluster import Cluster

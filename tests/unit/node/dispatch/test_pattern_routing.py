@@ -1,7 +1,5 @@
 """KEYS and SCAN are routed to the keyspace that their pattern names, in every mode and on every node."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A pipeline gives the same replies and data as its commands sent one by one, even if some are retried."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 

@@ -1,7 +1,5 @@
 """A pipeline costs a few round trips between nodes, and does what its commands would do one by one."""
 
-from __future__ import annotations
-
 import random
 from functools import cache, partial
 from hashlib import sha1

@@ -1,7 +1,5 @@
 """A command that a node cannot accept gets an explanatory error and is never executed."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

@@ -1,7 +1,5 @@
 """A later command's reply or error does not overtake an earlier one's."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started

@@ -1,7 +1,5 @@
 """Cursors of the SCAN family survive a client that keeps them as numbers, in every mode."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

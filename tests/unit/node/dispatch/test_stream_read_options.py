@@ -1,7 +1,5 @@
 """XREADGROUP with a group or consumer that is named like a keyword."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster

@@ -1,7 +1,5 @@
 """LRU and LFU eviction keep the keys that are read, on whichever node and in whichever way."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster

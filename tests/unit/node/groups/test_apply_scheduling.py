@@ -1,7 +1,5 @@
 """Large committed entries are applied after a turn's frames and WAL writes, with a bounded delay."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import msgspec

@@ -1,7 +1,5 @@
 """What one batch of commands reads, checks and executes in an external backend."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

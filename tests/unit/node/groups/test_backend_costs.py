@@ -1,7 +1,5 @@
 """What a node reads from an external backend depends on its work, not on how much is stored."""
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A numbered database in an external backend serves what applications send, or says why it cannot."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

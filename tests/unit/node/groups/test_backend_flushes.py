@@ -1,7 +1,5 @@
 """A flush that the backend executes page by page has the effects of one that deletes each key."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A node finds out whether a commit has taken effect after the backend's reply to it was lost."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendCluster
 

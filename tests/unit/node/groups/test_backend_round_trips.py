@@ -1,7 +1,5 @@
 """Cached rows save calls to an external backend, and never show. A distant node gets its turn."""
 
-from __future__ import annotations
-
 import random
 import re
 

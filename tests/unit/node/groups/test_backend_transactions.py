@@ -1,7 +1,5 @@
 """Transactions, scripts, pipelines and large collections in a keyspace that an external backend stores."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Reads for several groups on the same nodes share one message, and survive whatever happens to it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

@@ -1,7 +1,5 @@
 """Only a charter that the operator has signed raises a Byzantine keyspace's format, and never lowers it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

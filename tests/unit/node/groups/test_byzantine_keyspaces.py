@@ -1,7 +1,5 @@
 """A Byzantine keyspace executes what its charter allows exactly once, independent of the metadata group."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

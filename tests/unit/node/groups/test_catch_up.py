@@ -1,7 +1,5 @@
 """A distant replica catches up while clients write many times as much as the log holds."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

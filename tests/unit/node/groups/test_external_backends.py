@@ -1,7 +1,5 @@
 """Keyspaces in a simulated external backend whose calls a test can delay or fail."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

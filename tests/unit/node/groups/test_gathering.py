@@ -1,7 +1,5 @@
 """A leader puts the batches of busy nodes into one entry, and waits for them only while that pays."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

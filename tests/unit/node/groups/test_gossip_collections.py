@@ -1,7 +1,5 @@
 """Large gossip collections in a cluster: cost, tombstones, transfers, migrations and backups."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """What clients and `/health` see at a node whose gossip replica needs a full resync."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.delayed_cluster import DelayedCluster

@@ -1,7 +1,5 @@
 """Malformed or false peer messages are dropped or rejected, and the cluster keeps working."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgspec

@@ -1,7 +1,5 @@
 """An internal caller can match replies to commands by position, however its request is split."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import started
 

@@ -1,7 +1,5 @@
 """Impossibly high version numbers from a faulty member are ignored, and every key stays writable."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ The limits here are small relative to the values. The tests check every peer fra
 bytes buffered in memory.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

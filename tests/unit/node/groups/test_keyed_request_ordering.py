@@ -1,7 +1,5 @@
 """A migration keeps one import per key in flight, because leaderless replicas may reorder requests."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.found_cases import without_server_switches
 

@@ -1,7 +1,5 @@
 """Leaderless keyspaces reclaim expired data, and list the same keys at every node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.leaderless_nodes import MARK, Nodes
 

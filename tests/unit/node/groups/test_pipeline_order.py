@@ -1,7 +1,5 @@
 """The commands of a pipeline take effect in order in a leaderless shard, at a replica and through a proxy."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

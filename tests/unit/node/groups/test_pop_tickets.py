@@ -1,7 +1,5 @@
 """A connected worker gets the job that it has popped, whatever its node misses meanwhile."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import encode

@@ -1,7 +1,5 @@
 """Commands for a keyspace without a local replica are proxied, executed once, and answered truthfully."""
 
-from __future__ import annotations
-
 import gc
 import sys
 

@@ -1,7 +1,5 @@
 """A client of a node without a replica sees only a delay when the replica that has its request fails."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Proxied commands are retried safely when their replica crashes or their keys migrate."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

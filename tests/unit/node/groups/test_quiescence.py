@@ -1,7 +1,5 @@
 """Idle Raft groups quiesce and send no messages, and any activity wakes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Siblings and sloppy quorums, as clients see them."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

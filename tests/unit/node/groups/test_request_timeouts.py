@@ -1,7 +1,5 @@
 """Timed-out and lost proposals: a command reported as not executed never runs, and expiry resumes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
 

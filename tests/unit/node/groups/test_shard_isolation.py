@@ -1,7 +1,5 @@
 """The clients of a healthy shard do not notice that another shard, or one replica, is unavailable."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.uploads import Uploader, feed

@@ -1,7 +1,5 @@
 """Single commands of many clients share a proxied request, and each client sees only its own outcome."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

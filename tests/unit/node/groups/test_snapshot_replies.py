@@ -1,7 +1,5 @@
 """A write gets its reply even if its node never applies it, because a snapshot takes the entry's place."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

@@ -1,7 +1,5 @@
 """The space of deleted data returns to the file system within a minute."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Load that storage cannot take slows its writers. A seeded model of the engine runs in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Settings and functions are replicated and durable, and `maxmemory` is enforced."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

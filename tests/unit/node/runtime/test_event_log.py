@@ -1,7 +1,5 @@
 """The event log orders events of all nodes causally, despite clock skew."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """One link's window, lanes and reassembly, without a cluster."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from itertools import count, product
 

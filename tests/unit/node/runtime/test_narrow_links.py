@@ -1,7 +1,5 @@
 """Large values and heavy traffic on links with little bandwidth or a long round trip."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

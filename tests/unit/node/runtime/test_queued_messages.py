@@ -1,7 +1,5 @@
 """Messages that wait in a link's queue while others overtake them, or while their node stops."""
 
-from __future__ import annotations
-
 from hashlib import sha1
 
 import pytest

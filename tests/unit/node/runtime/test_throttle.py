@@ -1,7 +1,5 @@
 """Background work is throttled to its share of the time."""
 
-from __future__ import annotations
-
 from comity.node.runtime.throttle import MAX_TURN_NS, PAUSE_FACTOR, CatchUpThrottle
 
 FIRST_NS = 1_000_000_000

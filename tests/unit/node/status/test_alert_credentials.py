@@ -1,7 +1,5 @@
 """The credentials in `comity-alert-to` reach the notifier, and no reply or log."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

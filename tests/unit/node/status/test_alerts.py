@@ -1,7 +1,5 @@
 """Alert rules fire on the right conditions, and each alert is sent once, also across leader changes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

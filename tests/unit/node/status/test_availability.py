@@ -1,7 +1,5 @@
 """What a node says that it can read and write, compared with what its clients get."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

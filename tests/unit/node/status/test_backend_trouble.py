@@ -1,7 +1,5 @@
 """The reason why an external backend fails reaches clients and operators, and clears by itself."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

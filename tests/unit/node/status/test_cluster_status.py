@@ -1,7 +1,5 @@
 """Any node reports the status of the whole cluster."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node tells its waiting clients when it cannot deliver what they wait for, and only then."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client

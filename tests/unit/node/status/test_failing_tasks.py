@@ -1,7 +1,5 @@
 """A background task that keeps failing is a problem until it recovers."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

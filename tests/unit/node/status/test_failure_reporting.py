@@ -1,7 +1,5 @@
 """The loss of a leader, a peer or the quorum is logged and counted once."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

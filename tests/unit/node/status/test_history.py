@@ -1,7 +1,5 @@
 """The history that nodes keep for the dashboard's charts."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

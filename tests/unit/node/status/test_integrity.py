@@ -1,7 +1,5 @@
 """What operators and alerts see of scrubbing and repair."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The dashboard's figures leave out the key browser and the consistency probe."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 

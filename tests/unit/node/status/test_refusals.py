@@ -1,7 +1,5 @@
 """Each lasting reason for refusing writes shows in every report of health, until it ends."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backend_cluster import BackendQueues
 from tests.support.memory_client import OK, Client, started

@@ -1,7 +1,5 @@
 """`/readyz?caught-up` on in-memory clusters: what may be done once it passes, and when it must pass."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Distributed tracing: a traced request has spans on all nodes, and other requests have none."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 The simulator's health drill covers real faults. These tests change the reports of a healthy cluster.
 """
 
-from __future__ import annotations
-
 import json
 from copy import deepcopy
 

@@ -1,7 +1,5 @@
 """How a node behaves while its disk is full."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """A node whose disk is full accepts the commands that only remove data, and rejects all other writes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

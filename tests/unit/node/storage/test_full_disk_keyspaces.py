@@ -1,7 +1,5 @@
 """Keyspaces continue without a node that cannot write its WAL, and that node's memory stays bounded."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """`unflushed_bytes` limits the memory of unflushed keys, which is many times the size of short commands."""
 
-from __future__ import annotations
-
 from tests.support.memory_cluster import Cluster
 
 from comity.node.host import Host

@@ -1,7 +1,5 @@
 """The write-ahead log: group commit, messages that wait for fsync, segment removal, and recovery."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Transactions, scripts, MOVE and COPY across numbered databases."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

@@ -1,7 +1,5 @@
 """Transactions across groups are atomic, whichever node crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A key or field expires after a cross-shard transaction has read it, and before its other shard votes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 from tests.support.slow_coordinator import delay

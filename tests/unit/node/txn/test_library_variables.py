@@ -1,7 +1,5 @@
 """A library's variables keep nothing from a discarded run, and if possible all that committed runs left."""
 
-from __future__ import annotations
-
 from itertools import count
 from unittest.mock import Mock
 

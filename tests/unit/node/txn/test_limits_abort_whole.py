@@ -1,7 +1,5 @@
 """A limit that is lower than Redis's aborts the whole transaction or script."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

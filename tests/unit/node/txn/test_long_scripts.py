@@ -1,7 +1,5 @@
 """Long scripts run in slices to completion, can be killed, and are not starved by other writes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster

@@ -1,7 +1,5 @@
 """A node that was cut off learns how its transactions ended, even after their groups have forgotten them."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

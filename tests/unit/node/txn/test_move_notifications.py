@@ -1,7 +1,5 @@
 """MOVE and COPY ... DB send the notifications that Redis sends."""
 
-from __future__ import annotations
-
 from tests.support.memory_client import OK, Client, started
 
 

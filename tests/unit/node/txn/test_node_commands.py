@@ -1,7 +1,5 @@
 """Transactions and scripts may contain the node commands that Redis allows there."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

@@ -1,7 +1,5 @@
 """A transaction that arrives in one piece behaves as if its commands had arrived one by one."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster

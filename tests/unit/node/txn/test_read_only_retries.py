@@ -1,7 +1,5 @@
 """A script that writes nothing needs no log entry, and after a conflict no second validation."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

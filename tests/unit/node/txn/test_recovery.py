@@ -1,7 +1,5 @@
 """The recovery of a transaction does not harm the other transactions of a coordinator that is only slow."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

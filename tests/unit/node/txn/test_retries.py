@@ -1,7 +1,5 @@
 """What a transaction leaves behind when it waits, starts again or gives up."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

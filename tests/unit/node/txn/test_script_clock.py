@@ -1,7 +1,5 @@
 """Scripts count TTLs from the present, and only the leader's clock expires keys."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

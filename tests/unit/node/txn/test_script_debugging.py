@@ -1,7 +1,5 @@
 """A script that follows SCRIPT DEBUG is meant for a debugger, and does not run."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

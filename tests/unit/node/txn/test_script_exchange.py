@@ -1,7 +1,5 @@
 """Scripts and functions work at a node that was away when they were loaded."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """A script's result does not depend on the scripts that run before it or in the same batch."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import call, clients, evaluate, send_together

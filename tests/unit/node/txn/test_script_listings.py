@@ -1,7 +1,5 @@
 """KEYS, SCAN, DBSIZE, RANDOMKEY and SORT in a script see the current keys of all shards."""
 
-from __future__ import annotations
-
 from cProfile import Profile
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """At `maxmemory`, a script is rejected before its first write or not at all, whichever path runs it."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import call

@@ -1,7 +1,5 @@
 """The scripts of a pipeline, and of several connections, share log entries and keep their order."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

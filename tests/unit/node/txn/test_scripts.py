@@ -1,7 +1,5 @@
 """Lua scripts run atomically and once under concurrent writes, and cannot hang a node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster, encode

@@ -1,7 +1,5 @@
 """A job queue's scripts and its blocked workers waste no log entries on each other."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

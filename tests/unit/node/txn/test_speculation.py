@@ -1,7 +1,5 @@
 """Which scripts may execute speculatively while others are being committed."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from comity.node.txn.commit.one_group import ConflictSet

@@ -1,7 +1,5 @@
 """The time of a log stands still for a script only where every node guards the expired keys."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

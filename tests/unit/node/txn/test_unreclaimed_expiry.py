@@ -1,7 +1,5 @@
 """Validation notices the expiry of a hash field or a listed key that its shard has not reclaimed yet."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 

@@ -1,7 +1,5 @@
 """WATCH aborts when Redis does and not otherwise, whichever way a transaction is committed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`comity deploy configure` and `restart`, on fake hosts whose settings get the real check."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tomllib

@@ -1,7 +1,5 @@
 """The plans and refusals of `comity deploy`, for fake hosts. Making a plan must run no script on a host."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The plans of `comity deploy upgrade` and `rollback`, on fake hosts that may fail before any change."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """How copies of the description merge, and how it records settings."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A promoted standby has its primary's keyspaces, indexes and keys, whichever states it has missed."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

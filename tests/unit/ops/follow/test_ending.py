@@ -4,8 +4,6 @@ The search visits every state of a small model of a source and its copy, in whic
 any step. An event counts against the end if it precedes the request that should have revealed it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from typing import NamedTuple

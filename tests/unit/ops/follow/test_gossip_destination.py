@@ -1,7 +1,5 @@
 """A follower's destination with a gossip keyspace, whose replicas have different keys."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

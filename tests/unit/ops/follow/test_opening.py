@@ -1,7 +1,5 @@
 """A cutover from a backup blocks only the cluster that the backup belongs to."""
 
-from __future__ import annotations
-
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 

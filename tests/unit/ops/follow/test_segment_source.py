@@ -1,7 +1,5 @@
 """A mirror that knows only the reported changes stays equal to an in-memory cluster's recovery points."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

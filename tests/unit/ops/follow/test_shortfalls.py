@@ -1,7 +1,5 @@
 """A standby is as complete and as well protected as its primary, and a promotion leaves no second writer."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import ExitStack, closing

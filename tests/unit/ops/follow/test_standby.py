@@ -1,7 +1,5 @@
 """A follower's use of a comity cluster: the write block, and a standby with its definitions and lag."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

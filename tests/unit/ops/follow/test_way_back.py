@@ -1,7 +1,5 @@
 """The way back names every given node, and works while the first one is down."""
 
-from __future__ import annotations
-
 import shlex
 from types import SimpleNamespace
 

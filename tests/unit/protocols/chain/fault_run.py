@@ -1,7 +1,5 @@
 """A randomized fault run of a chain, verified by the linearizability checker."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.support.protocols import log_cluster as logs

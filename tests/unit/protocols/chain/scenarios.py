@@ -1,7 +1,5 @@
 """Short scenarios that each exercise one chain rule, with seeded timing and a final linearizability check."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

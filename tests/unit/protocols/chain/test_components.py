@@ -1,7 +1,5 @@
 """Chain positions, options, messages and WAL records."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

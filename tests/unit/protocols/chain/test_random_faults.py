@@ -1,7 +1,5 @@
 """Under random faults a chain stays linearizable and recovers all its members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A gossip test cluster in which a turn batches up to half a millisecond of input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

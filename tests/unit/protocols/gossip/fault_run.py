@@ -1,7 +1,5 @@
 """Randomized workloads and faults for a gossip cluster, and checks of the outcome."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The gossip core, one rule per test."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.protocols.gossip.cluster import MS, Cluster
 

@@ -1,7 +1,5 @@
 """Gossip meets its guarantees under random faults, and does not meet stronger ones."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.protocols.gossip.cluster import MS, Cluster
 from tests.unit.protocols.gossip.fault_run import PLANS, FaultRun

@@ -1,7 +1,5 @@
 """A gossip replica stays available during a full state transfer, whatever happens to its source."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.protocols.gossip.cluster import MS, Cluster
 from tests.unit.protocols.gossip.fault_run import PLANS, TINY, FaultRun

@@ -1,7 +1,5 @@
 """A gossip replica that restarts on an earlier copy of its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

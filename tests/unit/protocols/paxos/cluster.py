@@ -1,7 +1,5 @@
 """A Paxos test cluster whose views the test issues in place of the metadata group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Seeded random clients and faults for a Paxos cluster, with a linearizability check."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

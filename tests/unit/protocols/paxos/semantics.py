@@ -1,7 +1,5 @@
 """A small register semantics for tests: integers as text, a few commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A Paxos replica that is behind catches up without being read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

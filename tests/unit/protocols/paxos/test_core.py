@@ -1,7 +1,5 @@
 """The CASPaxos core, one rule per test."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

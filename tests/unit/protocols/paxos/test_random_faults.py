@@ -1,7 +1,5 @@
 """Under random faults a Paxos keyspace stays linearizable and recovers."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.protocols.paxos.fault_run import run_with_faults
 

@@ -1,7 +1,5 @@
 """The single-decree Paxos roles, tested without a core, disk or clock."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A quorum of Paxos replicas on old copies of their disks outranks the ballots that it has forgotten."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

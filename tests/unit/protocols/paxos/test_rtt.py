@@ -1,7 +1,5 @@
 """Paxos timeouts adapt to measured round-trip times."""
 
-from __future__ import annotations
-
 from tests.unit.protocols.paxos.cluster import MS, Cluster, Faults
 from tests.unit.protocols.paxos.semantics import command, result
 

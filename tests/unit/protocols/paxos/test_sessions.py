@@ -1,7 +1,5 @@
 """Paxos reads below linearizable: session tokens and the session guarantees."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

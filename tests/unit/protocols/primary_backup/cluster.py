@@ -1,7 +1,5 @@
 """A primary-backup test cluster with a stand-in for the metadata group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.protocols import log_cluster as logs

@@ -1,7 +1,5 @@
 """Seeded random faults, clients and view changes for primary-backup, followed by a recovery check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The primary-backup core, one rule per test: views, fencing, commits, reads, joining, loss and snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Under random faults primary-backup keeps its guarantees and recovers."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.protocols.primary_backup_runs import run
 

@@ -1,7 +1,5 @@
 """A quorum test cluster with an unreliable network and invariant checks on the messages sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.protocols import register_cluster as registers

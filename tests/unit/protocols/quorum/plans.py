@@ -1,7 +1,5 @@
 """Configurations of randomized quorum runs, with the consistency models that each must satisfy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

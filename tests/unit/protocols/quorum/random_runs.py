@@ -1,7 +1,5 @@
 """Randomized runs of a quorum cluster: clients, faults, healing and final checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

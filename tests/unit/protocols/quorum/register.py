@@ -1,7 +1,5 @@
 """Simple byte-register semantics for tests."""
 
-from __future__ import annotations
-
 
 class Register:
     """Payloads: `GET`; `SET value`; `DEL` (1 or 0); `INCR` and `SETXX value` depend on the value."""

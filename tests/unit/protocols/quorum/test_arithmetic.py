@@ -1,7 +1,5 @@
 """Quorum arithmetic checked by enumerating sets, its explanations, and replica placement."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

@@ -1,7 +1,5 @@
 """The quorum core, one rule per test, on a reliable network and disks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The quorum protocol meets its guarantees under random faults, and does not meet stronger ones."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.protocols.quorum.plans import CLAIMS, LINEARIZABLE_MODEL, Claim
 from tests.unit.protocols.quorum.random_runs import SESSION_MODELS, Plan, Run, fast, violated

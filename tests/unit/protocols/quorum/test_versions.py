@@ -1,7 +1,5 @@
 """Versioned values: merging, siblings, validation, timestamps and Merkle trees."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.unit.protocols.quorum.cluster import MS, Cluster

@@ -1,7 +1,5 @@
 """The quorum value calculation, compared with a brute-force reference."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

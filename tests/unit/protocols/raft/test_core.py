@@ -1,7 +1,5 @@
 """The Raft core's interface: illegal input, deadlines, limits, compaction and invariant checks."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -2,8 +2,6 @@
 restarts.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The encoding of Raft messages: golden bytes, round trips and rejection of invalid input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A Raft leader quiesces only while the group is idle."""
 
-from __future__ import annotations
-
 from tests.support.protocols.cluster import MS
 from tests.support.protocols.raft_cluster import Cluster
 

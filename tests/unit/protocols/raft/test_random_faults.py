@@ -5,8 +5,6 @@ Every step checks the core's invariants and the safety properties in figure 3 of
 end, the group must recover unaided.
 """
 
-from __future__ import annotations
-
 import pytest
 from tests.support.protocols.raft_faults import random_faults
 

@@ -1,7 +1,5 @@
 """Raft recovery from the WAL restores all durable state, wherever the crash occurred."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

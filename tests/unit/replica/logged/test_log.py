@@ -1,7 +1,5 @@
 """The in-memory log, compared with a plain list as reference model."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

@@ -1,7 +1,5 @@
 """The leader's replication progress and flow control for one follower."""
 
-from __future__ import annotations
-
 from comity.replica.logged import PROBE, SNAPSHOT, Progress
 
 MS = 1_000_000

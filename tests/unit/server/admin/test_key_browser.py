@@ -1,7 +1,5 @@
 """The key browser's text form of bytes, its grouping, and its rules on which requests may read data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """`/livez` and `/readyz` on in-memory clusters, compared with what a client gets from the same node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

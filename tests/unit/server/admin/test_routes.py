@@ -1,7 +1,5 @@
 """The admin port: its responses, and its defences against cross-site, oversized and slow requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

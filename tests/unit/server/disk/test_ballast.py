@@ -1,7 +1,5 @@
 """The ballast file is released in steps, and refilled only when the disk has ample free space."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The identity, lock and WAL segments of a data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

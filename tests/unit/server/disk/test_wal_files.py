@@ -1,7 +1,5 @@
 """WAL segment files: a write to a full disk is rolled back and retryable, and other I/O errors are fatal."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Peers find each other although they listen on wildcard addresses, or DNS fails."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The cluster key file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Peer connections: authentication, message delivery and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from comity.simulator.runtime.event_loop import EventLoop
 
 

@@ -1,7 +1,5 @@
 """The time that links, disk reads and threads take on limited hardware."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.simulator.runtime.cluster import Cluster

@@ -1,7 +1,5 @@
 """How a simulated client records server replies in the history."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

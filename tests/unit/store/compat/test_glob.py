@@ -1,7 +1,5 @@
 """The glob matcher, compared with a naive reference implementation."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import patch
 

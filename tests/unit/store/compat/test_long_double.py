@@ -1,7 +1,5 @@
 """80-bit floating-point arithmetic, compared with exact fractions."""
 
-from __future__ import annotations
-
 from decimal import Decimal, localcontext
 from fractions import Fraction
 

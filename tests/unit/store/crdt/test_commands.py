@@ -1,7 +1,5 @@
 """Redis commands on CRDTs: replies, errors and conflict resolution."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

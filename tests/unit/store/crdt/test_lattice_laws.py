@@ -1,7 +1,5 @@
 """CRDT states form a join semilattice, tested on states that replicas can actually reach."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """A paged collection behaves like the same CRDT stored whole, through flushes and crashes."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 

@@ -1,7 +1,5 @@
 """The storage engine contract, for the memory and RocksDB engines."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

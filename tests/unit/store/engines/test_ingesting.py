@@ -1,7 +1,5 @@
 """Snapshots that are written straight into tables, compared with ordinary writes."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

@@ -1,7 +1,5 @@
 """No part of a write that fails halfway reaches the disk."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The storage format: golden bytes that later releases must still read."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """The packed engine, compared with a plain one."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Manual compactions run beside writes, and go where the tombstones are."""
 
-from __future__ import annotations
-
 import random
 import re
 import threading

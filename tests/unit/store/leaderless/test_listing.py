@@ -1,7 +1,5 @@
 """KEYS, SCAN and key counts in leaderless keyspaces, and finding the keyspace of a pattern."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Single-key commands applied to a register give the same replies as the log's state machine."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Batches are applied once and in order, and all replicas skip malformed entries in the same way."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

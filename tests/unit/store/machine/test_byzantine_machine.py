@@ -1,7 +1,5 @@
 """Byzantine replicas compare replies and checkpoints, so these must be byte-identical on all of them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

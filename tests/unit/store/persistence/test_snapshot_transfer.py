@@ -1,7 +1,5 @@
 """Snapshot transfer is resumable, sends bounded chunks and installs atomically."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """The two forms of a listpack's back-length, and what each cluster format makes of them."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

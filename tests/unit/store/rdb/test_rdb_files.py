@@ -1,7 +1,5 @@
 """Parsing Redis RDB files: keys, values, metadata and corruption."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """DUMP and RESTORE of hashes with field TTLs, zipmaps and the streams of Redis 8."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

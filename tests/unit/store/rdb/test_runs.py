@@ -1,7 +1,5 @@
 """Reading in runs gives what reading key by key gives, wherever the chunks end and whatever is damaged."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """What an index holds of a document, and what a result shows of it."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

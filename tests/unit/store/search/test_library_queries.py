@@ -1,7 +1,5 @@
 """Queries of client libraries whose results depend on the parser and the tokenizer agreeing."""
 
-from __future__ import annotations
-
 import json
 import re
 

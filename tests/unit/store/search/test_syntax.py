@@ -1,7 +1,5 @@
 """What FT.CREATE defines and what FT.SEARCH asks for, in each dialect."""
 
-from __future__ import annotations
-
 import random
 import re
 from math import inf, nextafter

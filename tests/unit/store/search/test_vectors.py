@@ -1,7 +1,5 @@
 """Vector search gives the results of plain Python, whatever its cache holds."""
 
-from __future__ import annotations
-
 import gc
 import math
 import random

@@ -1,7 +1,5 @@
 """CLIENT ONCE: a request with a client ID and sequence number executes once, however often it is retried."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.state_machines import Log, Replica, words
 

@@ -1,7 +1,5 @@
 """The log records the replies of a proxied request, and executes nothing of it once it is settled."""
 
-from __future__ import annotations
-
 from comity.store.commands.settlement import RELEASE, SETTLE, settled_replies
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits

@@ -1,7 +1,5 @@
 """The expiry index after removals have been flushed to the storage engine."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The write-back cache is bounded, loses no dirty data, and flushes concurrently with applying."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bloom filters in the state machine. The expected bytes and replies were recorded from RedisBloom."""
 
-from __future__ import annotations
-
 import decimal
 import hashlib
 import random

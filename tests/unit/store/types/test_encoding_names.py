@@ -1,7 +1,5 @@
 """The settings of OBJECT ENCODING belong to a cluster, and reach every place where a command runs."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backup_setup import start_backup
 

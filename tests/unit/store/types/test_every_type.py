@@ -1,7 +1,5 @@
 """A value of every registered type survives each way of leaving a keyspace and coming back."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

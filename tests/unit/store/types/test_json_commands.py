@@ -1,7 +1,5 @@
 """The JSON.* commands in the state machine."""
 
-from __future__ import annotations
-
 import decimal
 import json
 import random

@@ -1,7 +1,5 @@
 """Large strings are stored in pages. Commands cost what they touch, and cannot tell the difference."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

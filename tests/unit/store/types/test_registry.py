@@ -1,7 +1,5 @@
 """The registry is complete, and nothing outside a type's package tests which type a value has."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import re

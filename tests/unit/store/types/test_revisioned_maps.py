@@ -1,7 +1,5 @@
 """Revisioned maps on one replica: errors, the lease clock, jumps, and the bounds on one command's work."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

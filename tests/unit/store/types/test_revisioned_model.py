@@ -2,8 +2,6 @@
 most deletions of a span are still being swept when the next commands run.
 """
 
-from __future__ import annotations
-
 from operator import itemgetter
 
 import pytest

@@ -1,7 +1,5 @@
 """Members with scores are encoded in bulk, and get the same bytes as when encoded one by one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest import mock
 

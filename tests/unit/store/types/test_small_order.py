@@ -1,7 +1,5 @@
 """Small collections are listed in Redis's order from format 10, and in hash order before."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Streams of any size are encoded in bounded pieces, and rebuilt with bounded commands."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

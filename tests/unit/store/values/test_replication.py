@@ -1,7 +1,5 @@
 """Collections stay identical across flushes, crashes and snapshots, and deleted rows leave the disk."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

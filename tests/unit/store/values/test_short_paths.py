@@ -1,7 +1,5 @@
 """The short paths for single elements and for expiry have the same results as the general ones."""
 
-from __future__ import annotations
-
 import random
 from copy import deepcopy
 from itertools import combinations, product

@@ -1,7 +1,5 @@
 """B-trees match dict and list models across flushes, and leak no rows."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ It follows dotted names such as `datetime.now` exactly, so a seeded `random.Rand
 count. In a library it follows only plain functions: a logger or a metric reads the time, and keeps it.
 """
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Describes a copy's code, so that other copies can tell which calls it accepts and would run differently."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import sys

@@ -5,8 +5,6 @@ and of each class and module that the method reaches. That errs towards "changed
 Installed libraries count by name, and objects that change as a program runs count by type.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 import hashlib

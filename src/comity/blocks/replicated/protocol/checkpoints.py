@@ -1,7 +1,5 @@
 """When a copy asks for a checkpoint, and what became of its last attempt to encode the state."""
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import Future
 

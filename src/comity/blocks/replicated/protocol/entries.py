@@ -5,8 +5,6 @@ The second number is the entry's *index*. An entry has one field, whose name is 
 value is one of these records in MessagePack. Entry 0 is the snapshot of the initial state.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

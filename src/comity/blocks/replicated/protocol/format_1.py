@@ -4,8 +4,6 @@ A batch asks for a checkpoint, and every copy appends the digest of its state at
 appended only by a copy whose digest has the most votes, and at least two unless no other copy answers.
 """
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import Future
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ copy has the same ledger as a correct one. Its rules are part of the format, and
 tests/releases/ledger pin them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What belongs to one copy, and stays when it loads the state again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field

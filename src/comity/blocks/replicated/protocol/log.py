@@ -1,7 +1,5 @@
 """Keeps a replica in step with the stream: it loads the newest snapshot, reads on, and appends."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ There are no heartbeats, so an idle object writes nothing. A member is removed o
 stays silent, or if its process is known to be gone. It can register again, and loses only its seniority.
 """
 
-from __future__ import annotations
-
 import enum
 import logging
 from concurrent.futures import Future

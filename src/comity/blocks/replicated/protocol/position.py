@@ -1,7 +1,5 @@
 """How far a log has come, in either format: which batches count, and where its checkpoints are."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.blocks.replicated.protocol import entries

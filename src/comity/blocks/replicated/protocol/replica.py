@@ -1,7 +1,5 @@
 """A copy's part in a log of format 2: it runs the batches and checkpoints in order, and reports on them."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 A generator yields a command, and is sent the reply or thrown a `CommandError`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator
 from typing import Any, NamedTuple, TypeVar

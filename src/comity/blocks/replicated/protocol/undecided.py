@@ -4,8 +4,6 @@ Such a batch may hold a call that ends every copy that runs it. No caller has ha
 effects, so either report is safe: a copy that differs from the verdict loads the state again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.blocks.replicated.protocol.ledger import Ledger

@@ -1,7 +1,5 @@
 """The calls that wait for a replicated object to change. They run on the local copy, and write nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, MappingView
 from concurrent.futures import Future
 from functools import partial

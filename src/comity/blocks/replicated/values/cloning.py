@@ -4,8 +4,6 @@ The copy shares strings and other immutable values with the original, so it is m
 one. It is built in the decoder's order, so its existence shows that the decoder could build it too.
 """
 
-from __future__ import annotations
-
 import datetime
 import gc
 import inspect

@@ -4,8 +4,6 @@ The encoding is MessagePack. A scalar is itself, and any other value is an array
 states have equal bytes in every process. Decoding creates only the classes of `Codec` and `common_types`.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 from contextlib import suppress

@@ -4,8 +4,6 @@ Their names and what they return are stored, so neither may change. A package is
 values occurs.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import ipaddress

@@ -5,8 +5,6 @@ tuple of its hash. So a shared part and an equal copy of it give the same digest
 cycle has no hash of its own: its token is a link, and `_refine` hashes the graph of those links.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

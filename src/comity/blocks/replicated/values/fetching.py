@@ -1,7 +1,5 @@
 """Copies a result for its caller, so that each mutable part hands its changes to an owner."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

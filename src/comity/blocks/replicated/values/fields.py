@@ -1,7 +1,5 @@
 """Finds the fields of the user's classes and their defaults."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections import Counter

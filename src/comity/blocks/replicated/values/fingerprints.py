@@ -3,8 +3,6 @@
 Giving that code a copy, or hashing a large state, would make every write as slow as a snapshot.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """Turns a value into MessagePack: a scalar is itself, and any other value is an array with a tag first."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 import heapq

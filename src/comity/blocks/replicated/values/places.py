@@ -1,7 +1,5 @@
 """Where the parts of a value are. A path is a list of keys, indexes and names of attributes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress

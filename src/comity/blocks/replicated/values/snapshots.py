@@ -1,7 +1,5 @@
 """Encodes the state in two steps, so that calls wait only for the first, which is short."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, NamedTuple

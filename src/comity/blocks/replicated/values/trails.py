@@ -4,8 +4,6 @@ The trail follows the attributes that the read's code names. In a large containe
 the arguments, the constants and the values found on the way, or else the two ends.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections import defaultdict, deque

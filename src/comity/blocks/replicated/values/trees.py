@@ -1,7 +1,5 @@
 """Inspects an encoded value without the classes that it names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Any

@@ -6,8 +6,6 @@ Numbered points show a linearization. Operations that cannot be ordered are red,
 drawn with arrows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.checkers.analysis import Analysis

@@ -3,8 +3,6 @@
 There are few arrows, so each one tries a fixed set of candidate curves and takes the cheapest.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Renders a laid-out history as SVG."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import textwrap

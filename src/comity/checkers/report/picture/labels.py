@@ -1,7 +1,5 @@
 """Short labels for operations and values, and estimates of their rendered width."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from typing import Any

@@ -4,8 +4,6 @@ Each event is placed to the right of all earlier ones, and each bar is at least 
 labels never overflow and bars in a row never overlap.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

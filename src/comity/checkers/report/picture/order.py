@@ -1,7 +1,5 @@
 """Finds a linearization of a small valid history to draw; the checkers only report that one exists."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

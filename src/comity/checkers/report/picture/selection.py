@@ -1,7 +1,5 @@
 """Selects the verdict and operations that a picture shows, and how each operation is highlighted."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from bisect import bisect_left

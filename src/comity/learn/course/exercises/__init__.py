@@ -2,8 +2,6 @@
 solution of the same name.
 """
 
-from __future__ import annotations
-
 from comity.learn.course.exercises import abd, broadcast, byzantine, checker, clocks, commit, crdts, paxos
 
 EXERCISES = {

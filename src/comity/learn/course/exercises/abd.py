@@ -1,7 +1,5 @@
 """Exercise 5: a linearizable register on majority quorums (Attiya, Bar-Noy and Dolev 1995)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.checkers import Event, EventType, History, Limits, Status, check_history

@@ -1,7 +1,5 @@
 """Exercise 2: reliable causal broadcast (Birman, Schiper and Stephenson 1991)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, STOPS, Network

@@ -4,8 +4,6 @@ A message is 0, 1 or absent, so the adversary can produce every faulty behaviour
 algorithm.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.run import RuleViolation, Run, Step, Task, show

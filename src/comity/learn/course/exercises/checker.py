@@ -2,8 +2,6 @@
 answers.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exercise 1: logical clocks, checked against the happened-before relation (Lamport 1978, Mattern 1989)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.gossip import Gossip

@@ -1,7 +1,5 @@
 """Exercise 6: two-phase commit with cooperative termination (Bernstein, Hadzilacos and Goodman 1987, 7.4)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network

@@ -2,8 +2,6 @@
 2014).
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

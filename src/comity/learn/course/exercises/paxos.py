@@ -1,7 +1,5 @@
 """Exercise 7: single-decree Paxos (Lamport 2001)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.learn.course.network import DUPLICATES, LOSS, RESTARTS, STOPS, Network

@@ -1,7 +1,5 @@
 """Answers a backup's request for log entries: from its buffer, or else from the log that a replica keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

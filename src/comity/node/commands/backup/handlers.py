@@ -1,7 +1,5 @@
 """COMITY.BACKUP: the node's side of the protocol with the backup process and with exports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Parsing of the KEYSPACE command's arguments. All functions raise `KeyspaceError` on invalid input."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from comity.formats.keyspace_names import key_prefix

@@ -1,7 +1,5 @@
 """KEYSPACE ATTACH: makes rows that an external backend already has the keys of a keyspace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

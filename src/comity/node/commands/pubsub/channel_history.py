@@ -1,7 +1,5 @@
 """Remembers the channels of the messages that a peer was not given."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from comity.node.runtime.messages.publication import MissedChannels

@@ -1,7 +1,5 @@
 """Sends the key changes of local replicas to the nodes that ask for them; see `event_relay`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

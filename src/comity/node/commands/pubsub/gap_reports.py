@@ -3,8 +3,6 @@
 Each voter is a `witness`. One report about a peer is under way at a time, and later gaps form the next.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Without enough of them it may have missed a message unawares, and keeps later on
 grant also vouches for its sender's subscriber counts, so that a message without subscribers need not be sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

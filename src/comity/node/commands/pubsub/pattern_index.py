@@ -1,7 +1,5 @@
 """Finds the subscribed patterns that match a channel, without trying them all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

@@ -3,8 +3,6 @@
 `sender` describes the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 `comity.node.commands.pubsub.subscription_feed` is the sending side.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.node.commands.pubsub.pattern_index import PatternIndex

@@ -18,8 +18,6 @@ numbered broadcast would show gaps but not their channels, so every subscriber w
 Disconnecting whenever a link is lost would do the same at each restart, and Celery then repeats jobs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ only for a key that another process awaits. That is just a hint, since `AwaitedK
 While the backend works, a publisher gets its reply once its message is stored, so a crash cannot lose that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ A witness forgets its gaps when it restarts. If a holder's leases have lapsed by
 of the restart, it disconnects its subscribers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial

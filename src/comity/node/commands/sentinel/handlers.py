@@ -5,8 +5,6 @@ Every node acts as a sentinel, on its ordinary port and on its sentinel port if 
 ports, replies can name those, see `SentinelPortDirectory`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats import resp

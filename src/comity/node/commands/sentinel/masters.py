@@ -10,8 +10,6 @@ Other clients ask any sentinel, and reconnect whenever two answers differ. So a 
 masters it holds, and the others name those too. Nodes that hold different ones all switch to the leader.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.keyspaces.catalogue import DEFAULT

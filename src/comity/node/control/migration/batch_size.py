@@ -1,7 +1,5 @@
 """Chooses how many keys a migration worker sends at once. Client requests queue behind each batch."""
 
-from __future__ import annotations
-
 from comity.units import MILLISECOND_NS
 
 MIN_BATCH, MAX_BATCH = 16, 512

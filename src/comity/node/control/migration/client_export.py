@@ -2,8 +2,6 @@
 targets of a migration, as `COMITY.REMEMBER` commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

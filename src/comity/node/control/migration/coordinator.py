@@ -4,8 +4,6 @@ The workers report when a stage is done. Each step is one entry in the metadata 
 continues where the previous one stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ A backend records no edits, so each copy is compared with the previous one. Writ
 again after each change would outlast every freeze.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@ store a dirty marker (an extra row) with each key or CLIENT ONCE record that the
 the fence again. No node is waited for: the backend rejects late writes from a paused node.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

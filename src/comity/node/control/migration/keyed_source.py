@@ -5,8 +5,6 @@ scan of its existing keys. The worker reads each key at the strongest consistenc
 once the group is frozen, and each replica has finished its pending operations and returned all its keys.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

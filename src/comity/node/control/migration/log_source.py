@@ -2,8 +2,6 @@
 log-replicated groups.
 """
 
-from __future__ import annotations
-
 import abc
 import sys
 from collections.abc import Callable, Container, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Decides how fast a migration worker sends: gently while the node has clients, or else at full speed."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from comity.node.control.migration.batch_size import TARGET_LATENCY_NS, BatchSize

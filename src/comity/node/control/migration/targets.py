@@ -1,7 +1,5 @@
 """The target groups of running migrations, which no client uses before the cutover."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from comity.keyspaces.catalogue import Catalogue

@@ -1,7 +1,5 @@
 """Verifies copied keys before the cutover, for migrations into or out of an external backend."""
 
-from __future__ import annotations
-
 from comity.formats.versions import SUPPORTED
 from comity.node.control.migration.differences import TargetCopies, content_of
 from comity.node.control.migration.log_source import KeyCopies

@@ -4,8 +4,6 @@ A job would otherwise take three rounds: the push, the pop that it wakes, and th
 returns. `Handoffs` logs the pop right behind the push, and `Arrivals` lets the next batch stand for the peek.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Migrations copy tickets along with the keys, so the present owner of the key has the reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

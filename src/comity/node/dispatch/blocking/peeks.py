@@ -10,8 +10,6 @@ another. If a second round finds the same versions, they were all missing at one
 An external backend is asked with EXISTS instead, which every driver supports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -7,8 +7,6 @@ of the nodes, without any message. A node yields one job to each node ahead of i
 The order is only a hint, and is not stored. If replicas disagree on it, their pops race or a turn passes.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from dataclasses import dataclass, field

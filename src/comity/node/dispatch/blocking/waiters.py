@@ -1,7 +1,5 @@
 """The state of one blocking command, and what its arguments say about its wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 

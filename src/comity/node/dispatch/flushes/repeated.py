@@ -10,8 +10,6 @@ earlier one then restores all that either has deleted. The node checks this afte
 If a group or a node does not answer, the flushes stay separate events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial

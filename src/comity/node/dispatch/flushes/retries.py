@@ -5,8 +5,6 @@ the groups that are done, because emptying one again would delete what clients h
 always moves keys to new groups, so none of the old keys can arrive in a group that is skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.formats.keyspace_names import number_in_name

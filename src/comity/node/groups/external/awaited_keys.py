@@ -4,8 +4,6 @@ A replica knows its own writes at once. A slow poll finds the others, in case th
 them: it may have died after its commit, or be cut off from the other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ PostgreSQL has no change feed, and no backend announces an expiry. So each node 
 the expiry of each key that it has read or written. A client can have cached no other key that expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappop, heappush
 

@@ -4,8 +4,6 @@ A changed description is stored ahead of the replica's next call. So no dump has
 still call themselves a copy, or that claim an earlier format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar

@@ -5,8 +5,6 @@ first report would cache the old value for good. Nothing tells when the commit h
 will.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.node.groups.external.change_reports import ChangeReports

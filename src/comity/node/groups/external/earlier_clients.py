@@ -5,8 +5,6 @@ precede the cutover in that log, so a node that serves the keyspace has them. A 
 stores them in its row, which is all that counts from then on.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.formats.keyspace_names import is_database_keyspace, key_prefix

@@ -12,8 +12,6 @@ It returns where the page ends, and whether it has rows left. The end has `PLACE
 `VALUES`. If the row `guard` has another version, it deletes nothing and returns None.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

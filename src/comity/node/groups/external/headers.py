@@ -4,8 +4,6 @@ A driver may offer `read_headers` and `scan_headers` for that. They count only i
 because a driver that wraps or extends another may change the values in its `read` and `scan`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from comity.protocols.engine.contract import Engine, Range, Row, Space

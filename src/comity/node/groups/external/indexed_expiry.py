@@ -5,8 +5,6 @@ counts only if the driver's own class defines it. The indexes are only hints, be
 reading it. `ExpirySweeper` still scans all keys. It needs no index, and lets nodes share a large backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A replica learns of one when a command uses it, so it cannot grow unnoticed. Oth
 it, so the replica then reads its row again from time to time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

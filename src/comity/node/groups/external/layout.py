@@ -18,8 +18,6 @@ Areas `i`, `j`, `n`, `o`, `r` and `t` are used from cluster format 12 on. Every 
 rewrites its key's row, so the version of that row stands for the whole collection.
 """
 
-from __future__ import annotations
-
 from xxhash import xxh3_64_digest
 
 from comity.protocols.engine.contract import MARKS, VALUES, Range, end_of

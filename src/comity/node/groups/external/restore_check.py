@@ -12,8 +12,6 @@ If step 2 fails, as on a read-only or full backend, the next round reads the sam
 only reads its mark. The mark has the form of a WATCH's row, so every release expires it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ Whatever is computed from them counts only once the backend has confirmed their 
 stands for its B-tree nodes too, so the cache keeps only nodes that belong to the cached version of their key.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Reads keys with all their B-tree nodes, for a migration out of an external backend."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, cast
 
 from comity.node.groups.external.layout import nodes_of

@@ -1,7 +1,5 @@
 """Holds back the requests and peer messages of a leaderless group while their keys come from a slow disk."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

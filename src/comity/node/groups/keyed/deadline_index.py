@@ -1,7 +1,5 @@
 """The in-memory index of the keys of a leaderless replica that have a TTL."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 

@@ -4,8 +4,6 @@ Each such request is one valid command on one key, so it needs no splitting, ord
 It is recorded like any other request, so timeouts, errors and large replies can take the general path.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from operator import itemgetter
 

@@ -9,8 +9,6 @@ Only the `allkeys-*` policies are supported. A DEL is unconditional, so under a 
 delete a key whose TTL was just removed on another replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from comity.node.groups.internal_requests import submit_one_batch

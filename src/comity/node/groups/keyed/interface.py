@@ -1,7 +1,5 @@
 """The interfaces through which the helpers of a leaderless replica use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """KEYS, SCAN, DBSIZE and RANDOMKEY as paged iterations over the keys of a leaderless keyspace."""
 
-from __future__ import annotations
-
 from comity.formats import resp
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.pages import END_POSITION, PAGE_RECORDS

@@ -1,7 +1,5 @@
 """Pages of the keys of a leaderless keyspace: reading one from a replica, and merging those of several."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from comity.node.runtime.messages.core import ListedKey, PageReply, PageRequest

@@ -6,8 +6,6 @@ commands. A multi-key command is split into one operation per key, and is accept
 that promise no atomicity across keys.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence

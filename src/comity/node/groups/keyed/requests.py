@@ -1,7 +1,5 @@
 """The state of client requests in a leaderless group: a batch, its per-key operations, and merged replies."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

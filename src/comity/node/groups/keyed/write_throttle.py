@@ -4,8 +4,6 @@ Such a task admits writes in proportion to its work. One that makes no progress,
 is down, soon stops limiting them: waiting would not help it, and would cost availability.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from comity.units import SECOND_NS

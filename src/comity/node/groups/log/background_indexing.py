@@ -1,7 +1,5 @@
 """Computes a replica's deferred indexing on another thread, while the event loop serves the other shards."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.node.groups.local import LogReplicaBase

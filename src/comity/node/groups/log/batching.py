@@ -1,7 +1,5 @@
 """Collects the write commands of this node's clients into batches."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import chain

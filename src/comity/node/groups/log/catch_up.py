@@ -1,7 +1,5 @@
 """The host's part in catching up: it reads a replica's backlog, and describes the progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.groups.disk_jobs import StorageJobs

@@ -1,7 +1,5 @@
 """The reads of a replica that wait for records from a slow disk. Each then runs on the state of that time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

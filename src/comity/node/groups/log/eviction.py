@@ -25,8 +25,6 @@ Clients could write faster than that, so the leader *holds* their writes, and pr
 `Eviction.check` states the invariants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from itertools import chain

@@ -3,8 +3,6 @@
 The state machine would skip the second copy, but only after every replica had received and stored it.
 """
 
-from __future__ import annotations
-
 from comity.node.groups.local import LogReplicaBase
 from comity.store.payloads.batches import decode_batch_head
 

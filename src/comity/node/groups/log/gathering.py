@@ -7,8 +7,6 @@ are answered together and return together, so the wait for the last of them is s
 Gathering only delays batches, so no guarantee depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 
 from comity.node.groups.log.linger import MAX_LINGER_NS, Backoff

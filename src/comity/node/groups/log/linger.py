@@ -8,8 +8,6 @@ arrive in bursts, which shows that the clients are faster than this node, or at 
 back well within the last batch's latency. Waiting for slower clients would leave the node idle.
 """
 
-from __future__ import annotations
-
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 

@@ -4,8 +4,6 @@ A read takes effect when its view is taken, so nothing that happens later can ma
 driver shares the time among the clients that have long reads; see `LongTask`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

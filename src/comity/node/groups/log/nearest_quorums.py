@@ -1,7 +1,5 @@
 """Chooses the nodes that confirm a shard's reads. Only latency depends on the choice."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from comity.node.runtime.context import NodeContext

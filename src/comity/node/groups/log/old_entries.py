@@ -1,7 +1,5 @@
 """Reads the entries that a replica has applied, from its log in memory or from its backlog on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

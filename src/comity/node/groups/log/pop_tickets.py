@@ -5,8 +5,6 @@ Recording a ticket costs each replica more than a pop does, so the pops of one b
 The log fences it once the replies are large, so that it keeps the reply of every pop that it executes.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 import msgspec

@@ -1,7 +1,5 @@
 """Turns batches, this node's and those that others have forwarded, into proposals while this node leads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Fetches the records of committed entries before they are applied, which cannot be interrupted."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Executes reads for a limited time, so that costly ones hold up neither other clients nor heartbeats."""
 
-from __future__ import annotations
-
 from comity.node.clients import pacing
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.store.machine.state_machine import ReadStop, StateMachine

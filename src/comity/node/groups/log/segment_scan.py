@@ -4,8 +4,6 @@ Segments have no index. A scan starts at the beginning of one, or where a recent
 scans of all groups read through one `SegmentCache`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.formats.errors import CorruptLog

@@ -8,8 +8,6 @@ Unlike the node's fast path, a step performs no I/O and depends on no other grou
 each time. If they do not hold, it changes nothing, and the event takes the general path.
 """
 
-from __future__ import annotations
-
 from comity.node.groups.local import LogReplicaBase, Steps
 from comity.node.runtime.context import ONLY_APPLY
 from comity.node.runtime.messages.core import KIND_CORE

@@ -5,8 +5,6 @@ Every replica executes every request, so a replica may have the reply before the
 arrives.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """Builds a batch's ticket records, which make the log keep the replies to proxied writes and pops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

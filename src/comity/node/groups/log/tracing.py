@@ -5,8 +5,6 @@ inside the batch would change the log format. Time does not advance within one t
 zero duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

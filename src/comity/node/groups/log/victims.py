@@ -13,8 +13,6 @@ are instead the keys that expire first.
 The keys of the consistency probe, with which the cluster tests itself, are never chosen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter

@@ -6,8 +6,6 @@ costs turns, frames and fsyncs of its own. In a wave, they share each frame and 
 A wave only delays commands, so no guarantee depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.node.groups.answer_time import AnswerTime

@@ -3,8 +3,6 @@
 All times here are on the clock of `Exchange`, which stands still during an outage.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ While the backend is only slow, publishers wait for room. While it fails, they c
 subscribers can still be served, and the oldest messages are dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple

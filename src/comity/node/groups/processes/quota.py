@@ -3,8 +3,6 @@
 In etcd, deleted rows count until the operator compacts them, so a bounded log alone does not bound its cost.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.protocols.engine.contract import Engine, QuotaUse

@@ -9,8 +9,6 @@ They have a namespace of their own, which does not depend on the format of the k
 no row in the area of keys, so a release that does not know it takes it for an empty shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, cast

@@ -7,8 +7,6 @@ They share the namespace of the messages. Every commit checks and rewrites the i
 texts that exist, and a commit that arrives late has no effect. A driver without transactions stores nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Passes a node's outgoing messages through its links, and handles the messages of flow control."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The priority of each message on a busy link."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

@@ -4,8 +4,6 @@ The messages of one group and kind form a stream, and keep their order. Streams 
 large value delays no other group. Data is followed by a `Mark`, which the peer answers with a `Receipt`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Joins the parts of the large messages from one peer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.node.runtime.flow.link import StreamId

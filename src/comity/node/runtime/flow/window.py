@@ -5,8 +5,6 @@ the queue is the one-way delay above its minimum, so neither traffic in the othe
 between the clocks counts. As in BBR, the window briefly shrinks now and then to measure that minimum again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from comity.replica import NEVER

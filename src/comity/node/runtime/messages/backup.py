@@ -1,7 +1,5 @@
 """The msgpack requests and responses that the backup process exchanges with a node through COMITY.BACKUP."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages of `comity.node.groups.log.confirmations`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages of `comity.node.commands.pubsub.event_relay`."""
 
-from __future__ import annotations
-
 import msgspec
 
 KIND_EVENT_INTEREST = 195

@@ -4,8 +4,6 @@ The process has neither credentials nor sockets. It exchanges length-prefixed ms
 through its standard input and output, and the node relays its requests to the other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The messages of flow control, see `comity.node.runtime.flow`."""
 
-from __future__ import annotations
-
 import msgspec
 
 KIND_PART = 150

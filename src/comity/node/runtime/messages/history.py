@@ -3,8 +3,6 @@
 These messages go only to peers whose `NodeSample` has `keeps_history`, or that have sent one themselves.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

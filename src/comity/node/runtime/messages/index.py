@@ -1,7 +1,5 @@
 """The messages of `comity.node.control.index_expiry`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages of `comity.node.txn.commit.missed_outcomes`."""
 
-from __future__ import annotations
-
 import msgspec
 
 

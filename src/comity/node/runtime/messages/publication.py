@@ -1,7 +1,5 @@
 """The messages that carry Pub/Sub messages between nodes; see `comity.node.commands.pubsub.sender`."""
 
-from __future__ import annotations
-
 import msgspec
 
 KIND_STREAM_PROBE = 226

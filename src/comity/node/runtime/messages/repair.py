@@ -1,7 +1,5 @@
 """The messages of a repair, its stored order, and the state that it reports; see `comity.node.repair`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.replica import View

@@ -1,7 +1,5 @@
 """The scrub's messages between nodes, and the state that it reports; see `comity.node.scrub`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

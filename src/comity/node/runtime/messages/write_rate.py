@@ -1,7 +1,5 @@
 """The message of `comity.node.groups.write_pacing`. Since format 17."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

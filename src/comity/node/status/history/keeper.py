@@ -4,8 +4,6 @@ A node sends each new sample to its peers. After a peer connects, and now and th
 the node asks for the samples that it lacks: from one peer at a time, and about one node at a time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Measures this node for the history, from the counters that it keeps anyway."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

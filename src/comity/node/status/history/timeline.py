@@ -4,8 +4,6 @@ A sample is stored as JSON of at most `MAX_SAMPLE_BYTES`, so that a query only h
 slot for each 10 seconds of the last 2 hours, and one for each 2 minutes of the rest of the day.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

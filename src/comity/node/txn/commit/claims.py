@@ -12,8 +12,6 @@ Commands outside this queue, and those on all keys, could wait forever behind th
 pipelines. Their node then claims `WHOLE_GROUP`, and for a moment all pipelines visit their groups in turn.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field

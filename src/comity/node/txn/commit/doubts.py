@@ -4,8 +4,6 @@ Such a transaction gives up its place in the queue, and its share in a batch. Th
 outage. A node that has merely lost its links to a group's followers learns from the votes that it works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The group gives the step a deadline of its own. A transaction that has already w
 another one on the same keys, would otherwise leave its client without an answer for up to two deadlines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -5,8 +5,6 @@ client may wait for longer. Every node that drops an outcome from a replica ther
 which outlives the group and its leader. Only the reply to the client depends on the copies.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from comity.node.groups.peers import Peers

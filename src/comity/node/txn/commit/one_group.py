@@ -4,8 +4,6 @@ The command carries the versions that the transactions have read or watched. The
 none of them has changed, so validation and commit are one atomic step on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain

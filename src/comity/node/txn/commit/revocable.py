@@ -12,8 +12,6 @@ replies wait for the groups to confirm theirs. A command gets an error if its gr
 confirm, and the others have still taken effect in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

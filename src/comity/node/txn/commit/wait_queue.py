@@ -8,8 +8,6 @@ Each transaction still waits for its own keys only. One that needs a *stuck* key
 those behind it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Lends the cached keys of an external backend to an optimistic run, which then needs no fetch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.node.groups.base import GroupHandle

@@ -6,8 +6,6 @@ clock. Until its reply the transaction has no effect, so if anything is in doubt
 the usual path.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter

@@ -9,8 +9,6 @@ succeeded. Otherwise a write that follows each commit, such as a woken worker's 
 once for each script.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

@@ -10,8 +10,6 @@ A conflict wastes a whole batch, so scripts first wait for the node's own blocki
 pop from their keys. Their commit goes ahead of the plain writes that will share its log entry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A short script that lacks a record is discarded, and runs again once it has been
 suspended before a command whose records are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import islice

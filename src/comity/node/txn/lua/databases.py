@@ -4,8 +4,6 @@ A script starts on the group that owns its keys. If it turns out to need another
 discarded, and `FetchedKeysExecutor` runs the script again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.formats import resp

@@ -1,7 +1,5 @@
 """The cluster's function libraries, loaded on demand into this node's Lua interpreter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

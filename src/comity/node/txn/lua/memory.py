@@ -4,8 +4,6 @@ A script that declares flags is rejected before it starts, unless one of them is
 Any other script is checked at its first write, because stopping it later would leave it half done.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

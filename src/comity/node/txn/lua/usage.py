@@ -2,8 +2,6 @@
 replica tracks for eviction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.store.machine.access_tracker import INSPECTING, AccessTracker, asks_for_usage

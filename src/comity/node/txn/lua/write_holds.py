@@ -4,8 +4,6 @@ No read is wrong without a hold, because each validates what it has seen. Reads 
 After it, the writers have the shards for at least as long as it has lasted, up to `MAX_REST_NS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ after MULTI therefore run once, in order, after the transaction has committed, a
 their places in the reply to EXEC. The exceptions are in `_COMMANDS_RUN_BEFORE_COMMIT`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ changed, all lists were valid at once (see `validate.lock_free`). Otherwise the 
 as a transaction. The lists of groups whose mode or level rules out transactions are kept as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

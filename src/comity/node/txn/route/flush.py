@@ -1,7 +1,5 @@
 """Routes a flush of several groups as one transaction, in which each group empties itself."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

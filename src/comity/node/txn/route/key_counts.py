@@ -9,8 +9,6 @@ Other writes never disturb a count. If such transactions keep doing so, writes a
 Groups whose mode or level rules out transactions are counted once, beforehand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -14,8 +14,6 @@ its locks can be revoked; see `commit.revocable`. Uncombined, it would keep its 
 in turn, at the cost of a round trip for each change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial

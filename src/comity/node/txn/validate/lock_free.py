@@ -7,8 +7,6 @@ fails the check, because that transaction may already have committed. Under cons
 falls back to two-phase commit, which locks the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

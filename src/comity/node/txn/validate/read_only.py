@@ -5,8 +5,6 @@ moment. Unlike a log entry, a read does not advance the replicated clock to the 
 only for results that do not depend on that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from comity.formats import resp

@@ -2,8 +2,6 @@
 only if none of them has changed.
 """
 
-from __future__ import annotations
-
 from itertools import starmap
 
 from comity.node.groups.base import GroupHandle

@@ -1,7 +1,5 @@
 """Follows a cluster's backups from each to its successor, and chooses the one that a restore reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

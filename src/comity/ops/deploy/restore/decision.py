@@ -7,8 +7,6 @@ Nothing here reads a host, a file or the clock, so a test can enumerate the situ
 - Only --from or --at selects a backup that a later one has replaced.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from dataclasses import dataclass

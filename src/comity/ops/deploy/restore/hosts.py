@@ -1,7 +1,5 @@
 """Chooses and checks the hosts of a restore: those that read the backup, and those of the new cluster."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import replace

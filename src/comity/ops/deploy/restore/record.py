@@ -2,8 +2,6 @@
 one. No restored node starts before the record says `SWAPPED`, and no step moves data afterwards.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds the backup that `comity deploy restore` reads, and builds a node from it on a host."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

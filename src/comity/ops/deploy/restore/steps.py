@@ -6,8 +6,6 @@ and move their data aside. The other nodes join the first one.
 Gateways do not join. At the recovery point, database 0 may have been where every gateway receives it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Asks the cluster, the hosts and the backups for the `Situation` of a restore."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 It works on a draft, so planning leaves the deployment as it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ So a missing key counts as deleted only after a later survey: the masters have a
 and every copy has then caught up.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -27,8 +27,6 @@ Nothing here reads a socket or the clock, so a test can enumerate the situations
 observes, calls `step`, and performs the action that it returns.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 

@@ -9,8 +9,6 @@ until the copies have caught up, because a new holder may not have its keys yet.
 *adopted*.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The link must not pass for a replica that could take over. It announces no port,
 promote it. It acknowledges offset 0, which keeps it connected but satisfies neither WAIT nor FAILOVER.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The local copy of one master's data: loads its snapshot, and then applies its stream."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator
 from itertools import islice, takewhile

@@ -1,7 +1,5 @@
 """Replaces the keys whose replay may have gone wrong with their values on the source."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Follows the master of one part of the data, through resynchronizations and failovers."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

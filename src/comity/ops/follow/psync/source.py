@@ -6,8 +6,6 @@ the time in which neither copy has the key. `layout` finds the masters and their
 when a cutover has every write.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

@@ -1,7 +1,5 @@
 """Captures segments from a running cluster, in a session of its own as an export does."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection

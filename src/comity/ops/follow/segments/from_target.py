@@ -1,7 +1,5 @@
 """Receives the new segments of a backup from its target. It needs no node of the cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Keeps received backup segments on disk until the local copy applies them, and runs the receiving thread."""
 
-from __future__ import annotations
-
 import queue
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """A copy of a cluster that moves from one complete recovery point to a later one, and notes what changes."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import partial

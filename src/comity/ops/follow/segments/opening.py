@@ -1,7 +1,5 @@
 """Opens a comity source, from a cluster's address or from its backup."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial

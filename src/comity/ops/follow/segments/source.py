@@ -1,7 +1,5 @@
 """The `Source` for a comity cluster."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -4,8 +4,6 @@ Servers log some commands as they received them, although the result depends on 
 the order of a hash table, the nodes of a stream, or whether a hash field had expired by then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns the relative expiry times that old servers and scripts put in an AOF into absolute ones."""
 
-from __future__ import annotations
-
 import re
 
 _INTEGER = re.compile(rb"-?\d{1,19}")

@@ -1,7 +1,5 @@
 """Rewrites the forms of commands that servers log, but that comity does not accept from a client."""
 
-from __future__ import annotations
-
 from comity.store.rdb.compact_hashes import as_ordinary_payload
 
 _PRODUCER_OPTIONS = {b"IDMP": 3, b"IDMPAUTO": 2}

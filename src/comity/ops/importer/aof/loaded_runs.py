@@ -1,7 +1,5 @@
 """Keeps the runs of a snapshot as they were loaded, so that a first copy need not read each key back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads the commands of an AOF."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError

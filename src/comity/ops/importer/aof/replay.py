@@ -1,7 +1,5 @@
 """Executes the commands of an AOF in a `ScratchStore`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

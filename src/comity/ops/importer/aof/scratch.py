@@ -1,7 +1,5 @@
 """The temporary store in which commands are replayed: one state machine for each database, on disk."""
 
-from __future__ import annotations
-
 import copy
 import os
 import time

@@ -1,7 +1,5 @@
 """Replays stream commands, which record the time, and those of Redis 8 that comity does not have."""
 
-from __future__ import annotations
-
 from comity.formats.resp import OK
 from comity.ops.importer.aof.scratch import ScratchDatabase
 from comity.store.engines.layout import EXPIRES_MS

@@ -1,7 +1,5 @@
 """Reads the definitions of a server's search indexes, and gives them to the destination."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Reports what a search index of Redis or Valkey has that an import does not copy."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.ops.importer.indexes.spec import UNLISTED, Indexes, index_label

@@ -1,7 +1,5 @@
 """Turns the RESP2 reply to FT.INFO into the arguments of FT.CREATE that define the same index."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads and writes the search indexes in one database of a running server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any

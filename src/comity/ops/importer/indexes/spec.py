@@ -1,7 +1,5 @@
 """A search index as the tools carry it from one server to another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides which changes to keyspaces the dashboard offers to a user."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Serves the dashboard's static files, and `types.js`, which describes the data types."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

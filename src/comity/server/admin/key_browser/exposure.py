@@ -4,8 +4,6 @@ ACLs are not enough, because operators also protect data by who can reach the Re
 listen on more addresses or sit behind a proxy, and any web page can make a browser send requests to it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Reads one page of keys, or one page of a value, with a bounded number of commands and a bounded result."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Decides which steps fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The retry paths of a node. A name begins with its family, such as "migration"."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Adds failed steps to some seeds of a workload, and leaves the others as they are."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from comity.replica import SeededRng

@@ -1,7 +1,5 @@
 """The seams at which steps fail. They are wrapped only while a case with the fault runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """What a node and a shard tell each other about the rows of an aggregation."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

@@ -1,7 +1,5 @@
 """Divides an aggregation's work into slices, and limits its memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sized
 from enum import Enum, auto
 

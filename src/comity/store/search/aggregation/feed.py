@@ -6,8 +6,6 @@ and a large result needs few. A shard evaluates the query for each batch, but af
 of documents that is likely to fill it. Otherwise the cost would grow with the square of the matches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Reads the columns of a row from a document, with the types that Redis gives them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, repeat
 from operator import ior

@@ -1,7 +1,5 @@
 """The order of SORTBY and of FIRST_VALUE BY: nulls, numbers, strings. Missing values are always last."""
 
-from __future__ import annotations
-
 import math
 
 from comity.store.search.expressions.values import Items, Row, plain

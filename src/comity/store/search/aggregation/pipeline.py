@@ -1,7 +1,5 @@
 """Joins the stages of a plan, and writes their rows into replies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.formats import resp

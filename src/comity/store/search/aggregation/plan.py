@@ -1,7 +1,5 @@
 """Turns the clauses of FT.AGGREGATE into stages for one index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

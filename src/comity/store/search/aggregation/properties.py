@@ -4,8 +4,6 @@ A name gets a new slot whenever it gets a new meaning. So shards can load everyt
 LOAD stands. As in Redis, a reply shows every property that was named since the last GROUPBY.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.store.errors import CommandError

@@ -1,7 +1,5 @@
 """The functions of REDUCE. Quantiles and distinct counts are exact, where Redis estimates them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The internal read with which a node gets a batch of rows from a shard."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

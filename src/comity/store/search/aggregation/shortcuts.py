@@ -3,8 +3,6 @@
 Each reader gives all its values of a row, or declines the document, which `loading` then reads in general.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache

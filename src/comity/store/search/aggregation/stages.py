@@ -1,7 +1,5 @@
 """The stages of an aggregation. Each takes from the stream before it only the rows that it needs."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads the words of FT.AGGREGATE, as far as that is possible without knowing the index."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

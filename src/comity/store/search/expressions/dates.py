@@ -1,7 +1,5 @@
 """The functions of Unix times in seconds. They use UTC, and give a null for a value that is no time."""
 
-from __future__ import annotations
-
 import re
 from calendar import timegm
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The table of functions, with those of numbers, strings and positions. Strings are bytes, as in Redis."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping

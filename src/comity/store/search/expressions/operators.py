@@ -1,7 +1,5 @@
 """Arithmetic and comparisons. A truth value is the number 1 or 0."""
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Mapping

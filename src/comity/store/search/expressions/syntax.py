@@ -4,8 +4,6 @@ Precedence is that of RediSearch 2.10, not of mathematics: `^` binds like `*`, `
 a whole comparison. A run of operators of one level is a loop, so only parentheses, calls and `!` nest.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The values in the rows of an aggregation, and Redis's conversions between them."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

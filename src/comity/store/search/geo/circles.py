@@ -1,7 +1,5 @@
 """Finds the points in a circle: it lists the geohash cells around it, and measures each point in them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from math import asin, cos, degrees, pi, radians, sin
 

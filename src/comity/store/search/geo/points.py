@@ -1,7 +1,5 @@
 """Reads points. Replicas do this in the log, so it uses only arithmetic that IEEE 754 defines exactly."""
 
-from __future__ import annotations
-
 import re
 
 from comity.store.search.tokens import number_of

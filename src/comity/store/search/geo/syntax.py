@@ -1,7 +1,5 @@
 """The circle of `@field:[longitude latitude radius unit]` and of GEOFILTER."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

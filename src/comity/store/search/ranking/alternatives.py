@@ -1,7 +1,5 @@
 """Keeps the cost of scoring a document from growing with the length of an OR, such as a list of IDs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any

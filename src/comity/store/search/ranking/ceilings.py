@@ -5,8 +5,6 @@ the score. It is higher only if a posting has cut off a number, or words are fur
 say. `Ranker` scores just the matches whose ceilings reach the best scores so far.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, repeat
 from typing import Any, NamedTuple

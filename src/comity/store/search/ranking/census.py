@@ -3,8 +3,6 @@
 The trees still hold keys and fields that have expired or migrated, so those are subtracted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """What follows from a query alone: the clauses that are scored, and whether scores are needed."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from dataclasses import replace
 

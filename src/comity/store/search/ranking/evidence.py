@@ -1,7 +1,5 @@
 """The parts of a query that one document matches, and the penalty for the distance between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import isqrt

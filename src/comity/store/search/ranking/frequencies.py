@@ -1,7 +1,5 @@
 """How often words occur in one document. Replicas store sums of these, so they are part of the format."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Rearranges a query as Redis does before it runs one, because that changes the scores."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from comity.store.search import terms

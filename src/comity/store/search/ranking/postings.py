@@ -8,8 +8,6 @@ places 32                           bit n says that the term is at a position th
 Replicas store them, so they are part of format 17.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

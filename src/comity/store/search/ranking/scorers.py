@@ -1,7 +1,5 @@
 """The formulas of SCORER. They round to single precision where Redis does, to give the same digits."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable
 from decimal import Context, Decimal

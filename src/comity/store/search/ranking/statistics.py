@@ -1,7 +1,5 @@
 """What scores need to know of a whole index. These are exact counts, so those of the shards add up."""
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.store.errors import LimitError

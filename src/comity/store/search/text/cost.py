@@ -1,7 +1,5 @@
 """The effort of testing a document for fuzzy words, wildcards and spacing, which goes word by word."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any

@@ -3,8 +3,6 @@
 Redis stops after 200 terms. Here that would make results depend on the shards, so only `Effort` sets a limit.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 

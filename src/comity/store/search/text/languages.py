@@ -1,7 +1,5 @@
 """The languages that words can be stemmed in, and Redis's default stop words."""
 
-from __future__ import annotations
-
 from comity.store.errors import CommandError
 from comity.store.search.options import unsupported
 

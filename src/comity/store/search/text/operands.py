@@ -1,7 +1,5 @@
 """The operands of the query parser, and how operators and attributes combine them into clauses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import filterfalse

@@ -1,7 +1,5 @@
 """Whether a tag or a word fits an affix, a wildcard or a fuzzy word. The last two count code points."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

@@ -4,8 +4,6 @@ As in Redis, the TEXT fields of a document count as one text. A word has to occu
 names, but then all its positions count.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from heapq import heapify, heapreplace

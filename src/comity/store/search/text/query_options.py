@@ -1,7 +1,5 @@
 """The options of a search that decide how its words match."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from comity.store.compat.arguments import integer_at_least

@@ -1,7 +1,5 @@
 """Loads and verifies the stemmer, whose results replicas store. See store/search/text/README.md."""
 
-from __future__ import annotations
-
 from functools import cache
 from hashlib import sha256
 from importlib import import_module

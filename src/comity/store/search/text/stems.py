@@ -3,8 +3,6 @@
 So a stem is a term like any other, and no stemmer is needed to remove or to test a document.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The clauses of a query that search TEXT fields: words with their stems, patterns and phrases."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import islice

@@ -3,8 +3,6 @@
 `header` has the parameters and limits, and `scalable` adds and tests items.
 """
 
-from __future__ import annotations
-
 from comity.store.rdb.skipping import MODULE
 from comity.store.types.bloom_filters import transfer
 from comity.store.types.bloom_filters.commands import COMMANDS

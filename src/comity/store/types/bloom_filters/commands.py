@@ -1,7 +1,5 @@
 """The BF.* commands, with the replies and errors of RedisBloom."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 The sizes and the encoding equal RedisBloom's, so that filters can be exchanged with it.
 """
 
-from __future__ import annotations
-
 from decimal import ROUND_HALF_EVEN, Context
 from functools import lru_cache
 from itertools import starmap

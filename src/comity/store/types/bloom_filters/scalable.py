@@ -5,8 +5,6 @@ Mitzenmacher, "Less Hashing, Same Performance", 2006. The value's metadata is it
 tree holds the bits of all layers, one after the other, as `values.pages`.
 """
 
-from __future__ import annotations
-
 from itertools import count, islice
 
 from comity.store.errors import LimitError

@@ -1,7 +1,5 @@
 """Moves Bloom filters in and out: as RedisBloom's RDB module type, and as BF.LOADCHUNK commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from struct import Struct

@@ -1,7 +1,5 @@
 """Hashes: a B-tree from each field, in hash order, to its value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from itertools import starmap

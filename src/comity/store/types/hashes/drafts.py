@@ -1,7 +1,5 @@
 """The script forms of hashes. The model of a small hash is a dict, in the order of its replies."""
 
-from __future__ import annotations
-
 from itertools import chain
 from operator import itemgetter
 

@@ -1,7 +1,5 @@
 """TTL commands for hash fields. As for keys, the log's timestamps decide expiry."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.formats.resp import array

@@ -1,7 +1,5 @@
 """HGETEX, HSETEX and HGETDEL, which read or write hash fields and change their lifetime in one step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

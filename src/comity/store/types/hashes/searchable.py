@@ -1,7 +1,5 @@
 """What search indexes and their results read of a hash."""
 
-from __future__ import annotations
-
 from comity.store.types.elements import member_key, members_of
 from comity.store.types.small_order import inserted
 from comity.store.values.field_ttl import deadline_of, unexpired_fields

@@ -1,7 +1,5 @@
 """How hashes are encoded, rebuilt and shown outside the store. Each RDB flavor has its own field TTLs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Literal, NamedTuple

@@ -5,8 +5,6 @@ The commands in `reads`, `writes`, `scalars` and `arrays` reach them through `ac
 uses `members` to avoid decoding.
 """
 
-from __future__ import annotations
-
 from comity.store.types.data_type import CommandGroup, DataType
 from comity.store.types.json import arrays, reads, scalars, transfer, writes
 from comity.store.values.value import JSON_DOCUMENT

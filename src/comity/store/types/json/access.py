@@ -3,8 +3,6 @@
 A command edits its own decoded copy of a document, and stores it last. So a failure changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import compress

@@ -1,7 +1,5 @@
 """The JSON.* commands that change arrays."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.formats.resp import array, integer

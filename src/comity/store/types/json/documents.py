@@ -5,8 +5,6 @@ handles the cases that JSON leaves no choice about. Very long numbers go through
 described by `text_errors`, and `rendering` defines the output.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each step guesses the position of its child, or of an earlier one, with a plain 
 closing the container just before it gives valid JSON, which msgspec checks without building the values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

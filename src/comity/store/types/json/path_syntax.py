@@ -1,7 +1,5 @@
 """The parser of paths: the grammar of RFC 9535, and the looser forms that RedisJSON accepts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import TypeVar

@@ -4,8 +4,6 @@ No library is used, because a path must count its work, and select the same valu
 replayed. `path_syntax` parses a path into the parts that `selectors` evaluates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

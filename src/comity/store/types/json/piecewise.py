@@ -4,8 +4,6 @@ The text is cut at commas. Each piece becomes a document of its own: it is prece
 that are open at its start, and followed by the ends of those that are open at its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

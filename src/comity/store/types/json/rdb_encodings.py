@@ -4,8 +4,6 @@ Encoding 0 is a tree of fields. Encodings 2 and 3 are JSON text. Encoding 4, of 
 with typed arrays (RFC 8746). comity reads them all, and writes 3, which RedisJSON 2 and later can load.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from typing import Any

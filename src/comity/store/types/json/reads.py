@@ -4,8 +4,6 @@ With a path that starts with `$`, a command replies for each match. With a legac
 first match alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sized
 from typing import Any
 

@@ -5,8 +5,6 @@ size of their programs. So this module alone decides what is valid, what a class
 large. It reads the common forms of Rust's `regex`, which RedisJSON uses, and of I-Regexp (RFC 9485).
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from functools import cache

@@ -3,8 +3,6 @@
 They count the work of the worst case, so that it depends neither on RE2's version nor on what it has cached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

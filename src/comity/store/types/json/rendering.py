@@ -4,8 +4,6 @@
 version writes a set of samples in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The modules of Redis and Valkey, and their versions, differ in paths, arithmetic
 whole documents are taken on trust. Where the server cannot be asked, so are the plainest edits.
 """
 
-from __future__ import annotations
-
 import re
 
 from comity.formats.resp import OK

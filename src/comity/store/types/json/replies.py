@@ -1,7 +1,5 @@
 """Encodes parts of documents as replies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

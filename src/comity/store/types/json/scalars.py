@@ -1,7 +1,5 @@
 """The JSON.* commands that change numbers, strings and booleans."""
 
-from __future__ import annotations
-
 import decimal
 import operator
 from collections.abc import Callable

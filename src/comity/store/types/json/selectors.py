@@ -3,8 +3,6 @@
 The work that they count decides where log entries end, so it is part of what a logged command does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import compress

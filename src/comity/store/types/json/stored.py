@@ -3,8 +3,6 @@
 Reading a whole document therefore decodes nothing. A change replaces the whole value.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ module reads the text again, token by token. To be quick on a long text, it lets
 of it, and reads only the stretch that fails.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Moves JSON documents in and out: as RedisJSON's RDB module type, and as text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The JSON.* commands that set, merge and remove values of any type."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from comity.formats.resp import OK, integer

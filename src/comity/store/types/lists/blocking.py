@@ -1,7 +1,5 @@
 """The blocking variants of the list commands; see `comity.store.types.blocking`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.store.command import command, move_events, mpop_events

@@ -1,7 +1,5 @@
 """Lists: a counted B-tree without keys, whose elements are addressed by position."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import compress, islice, repeat

@@ -1,7 +1,5 @@
 """The script forms of lists, which job queues use at both ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import chain

@@ -4,8 +4,6 @@ No command inserts or removes at a position. For those edits, LSET first writes 
 LINSERT and LREM then find.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.store.types.data_type import CannotEditError, Edited, Words

@@ -1,7 +1,5 @@
 """How lists are encoded, rebuilt and shown outside the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 

@@ -14,8 +14,6 @@ Start with `layout.py`, which says what is stored.
     transfer       moves a map in and out
 """
 
-from __future__ import annotations
-
 from comity.store.rdb.skipping import MODULE
 from comity.store.types.data_type import CommandGroup, DataType, RdbType, SourceReader
 from comity.store.types.revisioned import loading, transfer

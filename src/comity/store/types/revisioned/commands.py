@@ -1,7 +1,5 @@
 """The REV commands. Every reply is an array that begins with the map's revision, or 0 for a missing one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, wraps
 

@@ -1,7 +1,5 @@
 """The errors of the REV commands. Each has its own code, and is raised before anything has changed."""
 
-from __future__ import annotations
-
 COMPACTED = b"REVCOMPACTED %d is the oldest revision that the map keeps: read its current state again"
 FUTURE = b"REVFUTURE the map has not reached this revision"
 NO_LEASE = b"REVNOLEASE the lease has ended or never existed: nothing was changed"

@@ -1,7 +1,5 @@
 """Reads the changes of a map from a revision on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.store.errors import CommandError

@@ -11,8 +11,6 @@ ends early, however many clients tick, and however their ticks are delayed or re
 Holders cannot renew during an outage either. So after `OUTAGE_MS` without a tick, all leases start again.
 """
 
-from __future__ import annotations
-
 from comity.store.errors import CommandError
 from comity.store.types.revisioned import errors
 from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER, NUMBER_BYTES

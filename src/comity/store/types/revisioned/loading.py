@@ -5,8 +5,6 @@ changes that clients have seen, here or at the source. Between BEGIN or EDIT and
 refuse the map, so no client takes a part of it for the whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ As in etcd, all comparisons see the state before the transaction, also the neste
 every branch and find every error first, and `run` cannot fail.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

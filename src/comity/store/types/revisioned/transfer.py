@@ -1,7 +1,5 @@
 """Moves revisioned maps in and out, as the steps of REV.LOAD. In RDB, a module type holds the same steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import itemgetter

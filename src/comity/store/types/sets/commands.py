@@ -1,7 +1,5 @@
 """Sets: a B-tree whose keys are the members, in hash order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import filterfalse, islice

@@ -1,7 +1,5 @@
 """The script forms of sets."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import hiredis

@@ -1,7 +1,5 @@
 """How sets are encoded, rebuilt and shown outside the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from comity.store.compat.arguments import is_integer

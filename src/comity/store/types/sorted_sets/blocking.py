@@ -1,7 +1,5 @@
 """The blocking variants of the sorted set commands; see `comity.store.types.blocking`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.formats.resp import array

@@ -1,7 +1,5 @@
 """Union, intersection and difference of sorted sets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial, reduce
 from math import isnan, nan

@@ -1,7 +1,5 @@
 """The script forms of sorted sets."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from itertools import chain

@@ -4,8 +4,6 @@ The bits that one coordinate has in a score compare like the coordinate, so a ma
 a whole geohash cell. Crowded cells on the edge of the box are halved until most members outside are skipped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Positions on the Earth as 52-bit scores, which interleave the bits of longitude and latitude."""
 
-from __future__ import annotations
-
 import math
 
 BITS_PER_COORDINATE = 26

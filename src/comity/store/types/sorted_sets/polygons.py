@@ -1,7 +1,5 @@
 """The polygons of GEOSEARCH BYPOLYGON. As in Valkey, an edge is straight in longitude and latitude."""
 
-from __future__ import annotations
-
 import math
 
 Position = tuple[float, float]

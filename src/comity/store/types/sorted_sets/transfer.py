@@ -1,7 +1,5 @@
 """How sorted sets are encoded, rebuilt and shown outside the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from struct import Struct

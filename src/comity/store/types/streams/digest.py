@@ -4,8 +4,6 @@ The details are the counters behind a group's lag, and the list of consumers, be
 replicate one without pending entries. Idle times are left out, since no command reads or sets all exactly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload

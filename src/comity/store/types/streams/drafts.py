@@ -4,8 +4,6 @@ Replicas apply a script's writes as of the time of its run, so an XADD that was 
 ID there.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from comity.store.compat.arguments import recurring_integer

@@ -1,7 +1,5 @@
 """The RDB encoding of streams: entries in listpacks, then metadata, groups and pending entries."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice

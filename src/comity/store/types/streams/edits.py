@@ -3,8 +3,6 @@
 No command sets the times at which a consumer was last seen or active, so those are the copy's own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

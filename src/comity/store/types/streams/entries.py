@@ -1,7 +1,5 @@
 """Commands on the entries of a stream."""
 
-from __future__ import annotations
-
 from functools import lru_cache, partial
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Consumer group commands: XGROUP and XREADGROUP."""
 
-from __future__ import annotations
-
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
 from comity.store.command import READ_ACCESS, command

@@ -1,7 +1,5 @@
 """The CLAIM option of XREADGROUP, which delivers idle pending entries before new ones."""
 
-from __future__ import annotations
-
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.compat.replies import bulk

@@ -1,7 +1,5 @@
 """The pending entries list (PEL): entries delivered to a consumer group but not acknowledged."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from operator import itemgetter

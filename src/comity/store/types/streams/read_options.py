@@ -1,7 +1,5 @@
 """Locates the options of XREAD and XREADGROUP. A group, consumer or key may be named like a keyword."""
 
-from __future__ import annotations
-
 
 def _first_option_position(args: list[bytes]) -> int:
     return 4 if args[0].upper() == b"XREADGROUP" else 1

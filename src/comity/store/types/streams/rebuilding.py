@@ -1,7 +1,5 @@
 """The client commands that create a stored stream on any server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import merge
 from itertools import chain, groupby

@@ -4,8 +4,6 @@ KEEPREF leaves a deleted entry in the groups' pending lists, and DELREF removes 
 only entries that every group has read and acknowledged.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 
 from comity.formats.resp import array

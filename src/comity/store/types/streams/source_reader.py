@@ -1,7 +1,5 @@
 """Copies a stream from a running server with ordinary commands, for an import."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import groupby

@@ -5,8 +5,6 @@ An ID is 16 big-endian bytes (milliseconds, sequence), so IDs sort as bytes. The
 entries in the stream's second tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

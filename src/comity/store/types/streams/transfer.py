@@ -1,7 +1,5 @@
 """How streams are decoded, rebuilt and shown outside the store. `dumping` has their RDB encoding."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 

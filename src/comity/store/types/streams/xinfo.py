@@ -1,7 +1,5 @@
 """XINFO, which describes a stream, its consumer groups and their consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from comity.formats.resp import array, mapping

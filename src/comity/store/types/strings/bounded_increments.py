@@ -1,7 +1,5 @@
 """INCREX: an increment with bounds and a time to live, as rate limiters use it."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 from comity.formats.resp import array

@@ -1,7 +1,5 @@
 """String commands: GET, SET, the counters and their variants."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from comity.formats.resp import OK

@@ -1,7 +1,5 @@
 """String commands with conditions: DELIFEQ, DELEX, MSETEX and INCREX, and DIGEST, which conditions use."""
 
-from __future__ import annotations
-
 from comity.store.command import (
     DELETE_ACCESS,
     ONE_KEY,

@@ -1,7 +1,5 @@
 """The script forms of strings. A string is its own model."""
 
-from __future__ import annotations
-
 from comity.store.compat.arguments import INTEGER_MAX, integer, recurring_integer
 from comity.store.script_forms import (
     MAX_DRAFT_BYTES,

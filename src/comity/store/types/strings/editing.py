@@ -1,7 +1,5 @@
 """Changes part of a string, whether it is stored whole or in pages, and decides when paging it pays."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from comity.store.engines.layout import EXPIRES_MS, VALUE, Cell

@@ -3,8 +3,6 @@
 Like a batch of plain SETs, such a batch is parsed once, and each pair goes straight to `CommandContext.put`.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from operator import iadd
 

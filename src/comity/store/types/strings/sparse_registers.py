@@ -8,8 +8,6 @@ Lengths and values are stored minus one. An update splits and joins runs as Redi
 give the same bytes.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from array import array

@@ -1,7 +1,5 @@
 """How strings are encoded, rebuilt and shown outside the store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain

@@ -1,7 +1,5 @@
 """Invalid or oversized keyspace requests get an error reply and never crash a node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 

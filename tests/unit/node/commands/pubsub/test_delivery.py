@@ -1,7 +1,5 @@
 """A subscriber gets every message in real-time order, or is disconnected, whichever node or link fails."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, TextClient, started
 from tests.support.message_network import Network, publish_ms, subscriber, texts

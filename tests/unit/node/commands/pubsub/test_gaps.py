@@ -1,7 +1,5 @@
 """No subscriber gets a message after one that it has missed, even if it never hears from that node again."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from tests.support.memory_client import Client, TextClient

@@ -1,7 +1,5 @@
 """Pub/Sub: a message published on one node reaches the subscribers on every node, once and in order."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster

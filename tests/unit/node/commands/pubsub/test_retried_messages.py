@@ -1,7 +1,5 @@
 """A transaction that is retried with CLIENT ONCE delivers each of its messages exactly once."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

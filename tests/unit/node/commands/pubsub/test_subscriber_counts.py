@@ -1,7 +1,5 @@
 """PUBLISH and PUBSUB count the subscribers of all nodes, also when nodes and links fail."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

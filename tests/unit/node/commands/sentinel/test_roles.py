@@ -1,7 +1,5 @@
 """Each address that a sentinel names reports the role that clients check."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from tests.support.memory_client import TextClient

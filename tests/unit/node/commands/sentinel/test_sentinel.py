@@ -1,7 +1,5 @@
 """Redis Sentinel commands: any node names a live master, also after a failover."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply

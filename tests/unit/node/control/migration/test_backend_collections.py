@@ -1,7 +1,5 @@
 """Large values move into and out of an external backend while they change, and are compared on the way."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import count

@@ -1,7 +1,5 @@
 """CLIENT ONCE executes no retry after its keys have moved into, out of or between external backends."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

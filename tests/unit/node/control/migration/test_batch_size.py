@@ -1,7 +1,5 @@
 """A migration's batches shrink when their size delays clients, but not when the disk or the network does."""
 
-from __future__ import annotations
-
 from comity.node.control.migration.batch_size import MAX_BATCH, BatchSize
 
 

@@ -1,7 +1,5 @@
 """Creating a keyspace migrates the existing keys with its prefix. Dropping it keeps or deletes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A migration frees the memory of its source without the cyclic garbage collector."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 from tests.support.waiting import run_until

@@ -1,7 +1,5 @@
 """A migration runs at full speed only without clients, and keeps its progress and its memory limit."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import Cluster

@@ -1,7 +1,5 @@
 """Migration sources track whether they are frozen, and which keys were written since they were copied."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_cluster import Cluster
 

@@ -1,7 +1,5 @@
 """A migration between distant nodes finishes while clients keep changing its keys."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

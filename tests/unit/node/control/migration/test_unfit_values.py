@@ -1,7 +1,5 @@
 """A migration is cancelled, and names the key, if the new mode cannot hold a value."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

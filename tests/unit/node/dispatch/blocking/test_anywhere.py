@@ -1,7 +1,5 @@
 """Blocking commands work alike at any node and across shards, and lose no job."""
 
-from __future__ import annotations
-
 from itertools import count, permutations
 from random import Random
 

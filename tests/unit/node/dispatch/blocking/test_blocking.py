@@ -1,7 +1,5 @@
 """Blocking commands: clients are woken in order by writes on any node, and never after they disconnect."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -1,7 +1,5 @@
 """The workers of a busy queue share log entries with its producers, and lose no guarantee by it."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

@@ -1,7 +1,5 @@
 """A client that is blocked on a key in an external backend wakes at once, at any node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.backend_cluster import ENGINE, BackendQueues
 from tests.support.memory_client import OK, Client

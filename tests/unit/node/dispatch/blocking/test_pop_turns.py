@@ -1,7 +1,5 @@
 """Workers share a queue's jobs whichever node they use, and no job waits long for a worker that has left."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

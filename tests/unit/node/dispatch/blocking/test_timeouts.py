@@ -1,7 +1,5 @@
 """A blocking command replies null only if an attempt was executed and found nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """No client stays blocked beside data that it could take."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

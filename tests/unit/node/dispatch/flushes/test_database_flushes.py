@@ -1,7 +1,5 @@
 """FLUSHDB and FLUSHALL in leaderless databases, and FLUSHALL in a transaction on a lagging node."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

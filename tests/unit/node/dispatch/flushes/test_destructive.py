@@ -1,7 +1,5 @@
 """Flushes, SWAPDB and drops leave an event, unless they certainly did nothing."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import Mock
 

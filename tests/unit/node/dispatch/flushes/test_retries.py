@@ -1,7 +1,5 @@
 """A flush that cannot be a transaction empties each group once, however long its other groups take."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.memory_client import OK, Client, started
 

@@ -1,7 +1,5 @@
 """A flush empties every keyspace without a mark at one instant, or deletes nothing."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Which backup a restore reads. The targets are real folders, and the hosts' program runs in this process."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

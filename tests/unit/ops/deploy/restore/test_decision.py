@@ -1,7 +1,5 @@
 """Every combination of a restore's record, cluster, backups and options, without hosts."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 from itertools import product

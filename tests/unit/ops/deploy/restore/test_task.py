@@ -1,7 +1,5 @@
 """The plan of `comity deploy restore` on fake hosts, and the parts of it and of `undo` that need no host."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools
