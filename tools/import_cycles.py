@@ -11,10 +11,12 @@ from graphlib import CycleError, TopologicalSorter
 
 import grimp
 
+PACKAGES = ["comity", "comity_selftest"]
+
 
 def find_cycle(packages: list[str]) -> list[str]:
     """Return modules of which each imports the next, ending with the first, or [] if there is no cycle."""
-    graph = grimp.build_graph("comity", exclude_type_checking_imports=False, cache_dir=None)
+    graph = grimp.build_graph(*PACKAGES, exclude_type_checking_imports=False, cache_dir=None)
     within = tuple(f"{package}." for package in packages)
     names = sorted(module for module in graph.modules if f"{module}.".startswith(within))
     importers = {
@@ -29,5 +31,5 @@ def find_cycle(packages: list[str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    if cycle := find_cycle(sys.argv[1:] or ["comity"]):
+    if cycle := find_cycle(sys.argv[1:] or PACKAGES):
         sys.exit(f"import cycle: {' -> '.join(cycle)}")

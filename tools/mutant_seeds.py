@@ -22,7 +22,7 @@ from tools.docs import named_mutants
 
 from comity.simulator.campaign import MutantSearch, cores, hunt
 from comity.simulator.coverage import catching_seeds
-from comity.simulator.mutants import MUTANTS
+from comity.simulator.mutants import all_mutants
 from comity.workers import Unfinished, spread
 
 SEEDS = Path(__file__).parents[1] / "src" / "comity" / "simulator" / "mutants" / "seeds.json"
@@ -57,7 +57,7 @@ def write(seeds: dict[str, tuple[int, str]]) -> None:
 
 def searches(names: list[str], jobs: int) -> Iterator[tuple[str, dict]]:
     """Yield each mutant's result, and update its seed. A mutant that is not caught loses its seed."""
-    known = {mutant.name for mutant in MUTANTS}
+    known = {mutant.name for mutant in all_mutants()}
     seeds, left = {name: found for name, found in catching_seeds().items() if name in known}, set(names)
     try:
         for hunted in spread(search, names, jobs=jobs):
@@ -98,7 +98,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("patterns", nargs="*", default=["*"], help="names of mutants, with * as a wildcard")
     parser.add_argument("--jobs", default="auto", help="the number of processes")
     options = parser.parse_args(arguments)
-    known = [mutant.name for mutant in MUTANTS]
+    known = [mutant.name for mutant in all_mutants()]
     if unknown := [pattern for pattern in options.patterns if not matching(known, pattern)]:
         parser.error(f"no mutant matches {', '.join(unknown)}")
     names = sorted({name for pattern in options.patterns for name in matching(known, pattern)})

@@ -9,7 +9,7 @@ from tools.mutant_seeds import failure_of
 from comity.simulator.campaign import hunt
 from comity.simulator.coverage import catching_seeds
 from comity.simulator.generate import run_case
-from comity.simulator.mutants import MUTANTS, mutant_named
+from comity.simulator.mutants import all_mutants, mutant_named
 from comity.simulator.settings import Case, encode_case
 from comity.simulator.simulation import Result
 from comity.simulator.workload_table import WORKLOADS, workload_for
@@ -52,14 +52,14 @@ def run_with_short_recovery(case: Case) -> Result:
 def test_sample_has_a_mutant_of_each_workload_and_protocol() -> None:
     sample = [mutant_named(name) for name in SAMPLE]
     assert set(map(workload_for, sample)) == {None, *WORKLOADS.values()}
-    assert {each.protocol for each in sample} == {each.protocol for each in MUTANTS}
+    assert {each.protocol for each in sample} == {each.protocol for each in all_mutants()}
 
 
 @pytest.mark.parametrize(
     "name",
     [
         pytest.param(each.name, marks=() if each.name in SAMPLE else pytest.mark.all_mutants)
-        for each in MUTANTS
+        for each in all_mutants()
     ],
 )
 def test_mutant_is_caught(monkeypatch: pytest.MonkeyPatch, name: str) -> None:

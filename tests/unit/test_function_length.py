@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SOURCE = Path(__file__).parents[2] / "src/comity"
+PACKAGES = [Path(__file__).parents[2] / "src" / name for name in ("comity", "comity_selftest")]
 MAX_LINES = 70
 """Counted from `def` to the last statement, with the docstring and nested functions."""
 EXCEPTIONS = {
@@ -39,8 +39,8 @@ EXCEPTIONS = {
     "node/runtime/context.py:NodeContext.__init__": 136,
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
     "ops/deploy/install.py:plan_install": 79,
-    "simulator/rounds/plan.py:generated_case": 75,
-    "simulator/rounds/simulation.py:RoundsSimulation._run_round": 72,
+    "rounds/plan.py:generated_case": 75,
+    "rounds/simulation.py:RoundsSimulation._run_round": 72,
     "store/search/create_syntax.py:parse_definition": 76,
     "store/state/context.py:CommandContext.__init__": 81,
 }
@@ -69,8 +69,9 @@ def long_functions_in(text):
 @cache
 def long_functions():
     return {
-        f"{path.relative_to(SOURCE)}:{name}": lines
-        for path in sorted(SOURCE.rglob("*.py"))
+        f"{path.relative_to(package)}:{name}": lines
+        for package in PACKAGES
+        for path in sorted(package.rglob("*.py"))
         for name, lines in long_functions_in(path.read_text()).items()
     }
 

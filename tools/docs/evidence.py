@@ -20,7 +20,7 @@ from tools.docs import named_mutants, random_mutants
 from tools.guards import areas, shares
 from tools.provenance import stamp
 
-from comity.simulator.mutants import MUTANTS
+from comity.simulator.mutants import all_mutants
 from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
 HERE = Path(__file__).parent
@@ -112,7 +112,7 @@ def _mode_row(mode: str, found: dict[str, Any], record: dict[str, Any] | None) -
             f"{sum(row['operations'].values()):,}",
             row["commit"],
         ]
-    mutants = named_mutants.cell(record, [mutant.name for mutant in MUTANTS if mutant.protocol == mode])
+    mutants = named_mutants.cell(record, [mutant.name for mutant in all_mutants() if mutant.protocol == mode])
     return f"| `{mode}` | {LEVELS[mode]} | {' | '.join(figures)} | {mutants} |\n"
 
 
@@ -126,7 +126,7 @@ def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     record = named_mutants.read(named_mutants.RECORD)
     text = HEAD + "".join(_mode_row(mode, found, record) for mode in sorted(LEVELS)) + MUTANT_HEAD
-    text += named_mutants.summary(record, [mutant.name for mutant in MUTANTS])
+    text += named_mutants.summary(record, [mutant.name for mutant in all_mutants()])
     text += _reach_section(shares.published())
     text += random_mutants.section(random_mutants.published())
     current = PAGE.read_text()

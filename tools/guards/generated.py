@@ -153,7 +153,8 @@ def table(collected: Iterable[str]) -> dict[str, list[str]]:
 
 @cache
 def _source_digest() -> str:
-    simulator = {*SOURCE.glob("simulator/**/*.py")} - {*SOURCE.glob("simulator/mutants/*.py")}
+    modules = (*SOURCE.glob("simulator/**/*.py"), *ROOT.glob("src/comity_selftest/**/*.py"))
+    simulator = {path for path in modules if path.parent.name != "mutants"}
     paths = sorted({*guarding_modules(), *simulator})
     return hashlib.sha256(b"".join(path.read_bytes() for path in paths)).hexdigest()
 

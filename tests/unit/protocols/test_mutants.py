@@ -21,7 +21,7 @@ from tests.unit.protocols.quorum.random_runs import Plan, Run, fast
 from comity.checkers import UnsuitableHistory
 from comity.protocols.chain.leases import Leases
 from comity.replica import ReplicaError
-from comity.simulator.mutants import MUTANTS, mutant_named
+from comity.simulator.mutants import all_mutants, mutant_named
 from comity.simulator.mutants.mutation import always, patched_attributes
 
 SEEDS = 100
@@ -217,8 +217,9 @@ def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
     """Rarely triggered mutants, some Raft mutants, and those needing Byzantine nodes or a backend are left to
     the simulator.
     """
-    expected = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
-    expected -= {each.name for each in MUTANTS if each.workload == "generated"}  # These need whole nodes.
+    mutants = all_mutants()
+    expected = {each.name for each in mutants if each.protocol not in ("raft", "engine") and not each.lies}
+    expected -= {each.name for each in mutants if each.workload == "generated"}  # These need whole nodes.
     assert expected - set(CAUGHT_BY) == {
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",

@@ -117,7 +117,7 @@ def test_complete_run_resumes_and_a_later_one_does_not_replace_its_results(
             raise KeyboardInterrupt
         return campaign.MutantSearch(mutant=name, seed=seed, violation=seed and LOST_WRITE, seeds=5)
 
-    monkeypatch.setattr(mutant_seeds, "MUTANTS", [mutants.mutant_named(name) for name in names])
+    monkeypatch.setattr(mutant_seeds, "all_mutants", lambda: [mutants.mutant_named(name) for name in names])
     monkeypatch.setattr(mutant_seeds, "search", search)
     monkeypatch.setattr(provenance, "is_current", always(is_same_source))
     with pytest.raises(KeyboardInterrupt):

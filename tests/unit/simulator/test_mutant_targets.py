@@ -17,16 +17,23 @@ from types import CodeType, ModuleType
 import pytest
 
 import comity
+import comity_selftest.mutants
 from comity.protocols.plugins import read
 from comity.simulator import mutants
 from comity.simulator.coverage import catching_seeds
-from comity.simulator.mutants import MUTANTS, Mutant, inserted
+from comity.simulator.mutants import Mutant, inserted
 from comity.simulator.mutants.mutation import StaleTargetError, always, patched_attributes, replacements_of
 from comity.simulator.sim_profiles import trial_of
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = Path(comity.__file__).parent
-MUTANTS_FOLDER = Path(mutants.__file__).parent
+SELF_TESTS = Path(comity_selftest.__file__).parent
+MUTANTS = mutants.all_mutants()
+MUTANT_MODULES = {
+    path: f"{package.__name__}.{path.stem}"
+    for package in (mutants, comity_selftest.mutants)
+    for path in Path(package.__file__).parent.glob("[!_]*.py")
+}
 PROTOCOL_FILES = [
     path
     for path in sorted([*ROOT.glob("examples/**/*.py"), *PACKAGE.glob("**/skeletons/*.py")])
@@ -47,8 +54,8 @@ def names_in(code):
 
 @functools.cache
 def product_sources():
-    paths = [*PACKAGE.rglob("*.py"), *PROTOCOL_FILES]
-    return [path.read_text() for path in paths if MUTANTS_FOLDER not in path.parents]
+    paths = [*PACKAGE.rglob("*.py"), *SELF_TESTS.rglob("*.py"), *PROTOCOL_FILES]
+    return [path.read_text() for path in paths if path.parent.name != "mutants"]
 
 
 def occurs_in_product(text):
@@ -130,8 +137,8 @@ def test_every_mutant_replaces_something_that_is_used():
 
 
 def test_every_module_of_mutants_is_registered():
-    for path in MUTANTS_FOLDER.glob("[!_]*.py"):
-        module = importlib.import_module(f"{mutants.__name__}.{path.stem}")
+    for name in MUTANT_MODULES.values():
+        module = importlib.import_module(name)
         assert {each.name for each in getattr(module, "MUTANTS", ())} <= {each.name for each in MUTANTS}
 
 
@@ -160,7 +167,7 @@ def test_unknown_mutant_name_raises():
 def test_mutants_assign_only_attributes_that_the_product_has():
     """An assignment to a renamed attribute would create a new one, which nothing reads."""
     unknown = []
-    for path in MUTANTS_FOLDER.glob("*.py"):
+    for path in MUTANT_MODULES:
         attributes = [
             each for each in ast.walk(ast.parse(path.read_text())) if isinstance(each, ast.Attribute)
         ]

@@ -24,8 +24,7 @@ EXEMPT = {
     SOURCE / "store/values/paged_string.py",  # Stores strings, below the context that the packages use.
     SOURCE / "store/crdt",  # Implements the types of gossip keyspaces, which reject all others.
     SOURCE / "changes/reader.py",  # A client, without the registry. Events carry only the values of strings.
-    *(SOURCE / "simulator" / name for name in ("commands", "rounds", "workloads")),  # Test inputs.
-    SOURCE / "simulator/attachments/inventory.py",  # Test inputs too.
+    *(SOURCE / "simulator" / name for name in ("commands", "workloads")),  # Test inputs.
 }
 KIND_CONSTANTS = {name for name, found in vars(value).items() if isinstance(found, value.Kind)}
 AMBIGUOUS_NAMES = {"string", "hash", "list", "set"}
