@@ -64,8 +64,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    is_later_case = item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values())
-    if is_later_case or (_is_in(SLOW_FOLDERS, item.path) and not item.get_closest_marker("smoke")):
+    for tier in ("slow", "soak"):
+        if item.get_closest_marker(f"{tier}_after_first") and any(item.callspec.indices.values()):
+            item.add_marker(tier)
+    if _is_in(SLOW_FOLDERS, item.path) and not item.get_closest_marker("smoke"):
         item.add_marker(pytest.mark.slow)
     if _is_in(PROCESS_FOLDERS, item.path) and not item.get_closest_marker("no_processes"):
         item.add_marker(pytest.mark.processes)
