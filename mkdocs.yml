@@ -40,6 +40,7 @@ nav:
       - Glossary: concepts/glossary.md
   - Developing:
       - Clients and failover: developing/clients-and-failover.md
+      - Retrying writes: developing/retries.md
       - Redis Cluster clients: developing/cluster-clients.md
       - Numbered databases: developing/databases.md
       - Frameworks: developing/frameworks.md

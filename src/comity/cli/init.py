@@ -97,7 +97,8 @@ next steps:
   comity status
   comity config set comity-outage wait
 
-connect applications through HAProxy or Sentinel; see comity manual operating/deployment
+connect applications through HAProxy or Sentinel, and turn off their clients' resending;
+see comity manual operating/deployment
 
 to start from a backup, {install_first}run this on node {first} before any node starts:
   comity restore URL --config FILE

@@ -136,7 +136,7 @@ LESSONS = {
     ),
     "retries": Lesson(
         "Idempotent retries",
-        "developing/clients-and-failover.md",
+        "developing/retries.md",
         "A client that gets no reply cannot know whether its write was applied. A sequence number makes "
         "the write safe to retry. This is request 1 of the client 'till'.",
         Step(f"@leader {PAY}", "30"),

@@ -44,7 +44,8 @@ _SUMMARY = (
     "the cluster works; see comity status\nstore a copy of {} in a safe place: it has "
     "the keys to the data and the backup\n"
     "so that applications survive restarts and outages, run comity config set comity-outage wait,\n"
-    "and connect them through HAProxy or Sentinel; see comity manual operating/deployment"
+    "turn off their clients' resending, and connect them through HAProxy or Sentinel;\n"
+    "see comity manual operating/deployment"
 )
 
 
