@@ -1,7 +1,7 @@
 """Searches the manual with SQLite's FTS5, which stems the words and ranks the sections by BM25.
 
 The index is built in memory for each search, so it is never out of date. A newcomer rarely asks in the
-manual's own words, so a section is also found by its phrases in the subject index, `search-terms.toml`.
+manual's own words, so a section can also have phrases in the subject index, `search-terms.toml`.
 """
 
 import re
