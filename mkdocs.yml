@@ -144,6 +144,7 @@ nav:
       - Values and URLs: reference/values.md
       - Python API: reference/python-api.md
       - Library: reference/library.md
+      - Coordination in detail: reference/coordination.md
       - Diverging copies of an object: reference/divergence.md
       - Errors: reference/errors.md
       - Mode options: reference/mode-options.md

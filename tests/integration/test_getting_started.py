@@ -30,7 +30,7 @@ IMPORTING = "docs/getting-started/importing-data.md"
 RESHARDING = "docs/developing/cluster-clients.md"
 TESTING = "docs/developing/testing.md"
 ETCD_RECIPES = "docs/getting-started/migrating-from-etcd.md"
-"""tests/chaos/test_etcd_applications.py follows its steps, and test_etcd_recipes.py runs its lock."""
+"""tests/chaos/test_etcd_applications.py follows its steps."""
 PAGES = [
     "README.md",
     *sorted(
@@ -42,6 +42,7 @@ PAGES = [
     "docs/reference/python-api.md",
 ]
 CUTOVER = "tests/integration/test_cutover.py"
+LOCK = "tests/unit/client/test_lock_recipe.py"
 NOT_RUN = {
     # The start of a command: why it cannot run here, and the file that covers it.
     "git clone ": ("needs the repository's URL", "tools/check_install.py"),
@@ -57,6 +58,8 @@ NOT_RUN = {
     "comity cutover": ("needs a running import", CUTOVER),
     "// connection.mjs": ("needs BullMQ and a secure cluster", "tests/chaos/test_recipe.py"),
     "# sidekiq_redis.rb": ("needs Sidekiq and a secure cluster", "tests/chaos/test_recipe.py"),
+    "MULTI\nSET lock ": ("needs a rival", LOCK),
+    "SET lock ": ("needs a rival", LOCK),
     "peers = ": ("needs several hosts", "tests/integration/test_replicated_objects.py"),
     "store.remove_peer(": ("needs several hosts", "tests/integration/test_replicated_objects.py"),
     "python -c 'from glide_sync ": ("needs a package index", "tests/integration/test_glide.py"),
@@ -82,7 +85,7 @@ def examples(page: str) -> Iterator[tuple[str, list[str]]]:
         joined = block.replace("\\\n", "")
         if language == "python":
             yield f"python -c {shlex.quote(block)}", re.findall(r"print\(.*\)  # (.*)", block)
-        elif language in ("py", "js", "ruby"):  # A fragment, which needs an entry in NOT_RUN.
+        elif language in ("py", "js", "ruby", "text"):  # A fragment, which needs an entry in NOT_RUN.
             yield block, []
         elif language == "sh":
             yield from ((command.strip(), []) for command in joined.splitlines())

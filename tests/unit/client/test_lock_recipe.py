@@ -1,4 +1,4 @@
-"""The lock of "Migrating from etcd", extracted from the page and run against an in-memory node."""
+"""The manual's lock for any Redis client, extracted from its page and run against an in-memory node."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.support.settled_cluster import settled_cluster
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[3] / "docs/getting-started/migrating-from-etcd.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/developing/leases.md").read_text(encoding="utf-8")
 QUEUED = b"QUEUED"
 
 
