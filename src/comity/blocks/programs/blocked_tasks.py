@@ -7,18 +7,17 @@ from running inside it, which to them is a stall.
 
 import traceback
 from collections.abc import Callable
-from pathlib import Path
 from types import CodeType
 from typing import NoReturn, Protocol
 
 from comity.blocks.programs import hooks
 from comity.blocks.programs.callbacks import Callback
+from comity.blocks.programs.frames import is_own_file
 from comity.blocks.programs.lives import Life
 from comity.units import SECOND_NS
 
 MAX_HELD_UP_NS = SECOND_NS
 """How long an inner call may hold up an outer one. More would be an unrequested pause."""
-_FOLDER = str(Path(__file__).parent)
 
 
 def may_run_inside(stalled: Life, other: Life) -> bool:
@@ -109,6 +108,7 @@ class BlockedTasks:
         if not is_late:
             call = "a long blocking call in a coroutine, while a coroutine of another process is in one,"
             self._loop.refuse(call, "move it to a thread, as with `asyncio.to_thread`")
-        stack = "".join(each for each in traceback.format_stack(limit=20) if _FOLDER not in each)
+        calls = [each for each in traceback.extract_stack(limit=20) if not is_own_file(each.filename)]
+        stack = "".join(traceback.format_list(calls))
         what = f"a coroutine of process {life.machine.name} is still in a blocking call at the timeout"
         life.loop.fail(TimeoutError(f"{what}, which stops all tasks of its process:\n{stack}"))

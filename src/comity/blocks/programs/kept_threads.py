@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from types import FrameType, FunctionType, ModuleType
 
+from comity.blocks.programs.frames import is_own_file
 from comity.blocks.programs.modules import is_installed
 
 MAX_DEPTH = 3
@@ -31,10 +32,10 @@ def starting_modules() -> list[str]:
     names: dict[str, None] = {}
     for frame, _ in traceback.walk_stack(None):
         name = frame.f_globals.get("__name__", "")
-        if name.startswith(("concurrent.futures", "anyio")) or name == f"{__package__}.main_threads":
+        if name.startswith(("concurrent.futures", "anyio")):
             break
-        if name.startswith(__package__):
-            if names:
+        if is_own_file(frame.f_code.co_filename):
+            if names or name.endswith(".main_threads"):
                 break
         elif name.partition(".")[0] not in sys.stdlib_module_names:
             names[name] = None

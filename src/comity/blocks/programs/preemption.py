@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
-from pathlib import Path
 
+from comity.blocks.programs.frames import is_own_file
 from comity.units import MILLISECOND_NS
 
 LONGEST_STALLS_MS = (5, 12, 12, 25, 50)
@@ -31,7 +31,6 @@ TRAP_CHANCE_AFTER_COMMIT = 0.5
 _IMPATIENT_CALLS = 4
 """A trap's chance doubles in about this many calls, so that it also springs late in a long loop."""
 _FRAMES = 24
-_FOLDER = str(Path(__file__).parent)
 
 
 class Call(Enum):
@@ -83,7 +82,7 @@ def calling_stack() -> int:
     """Return a number that stands for the caller's stack."""
     places = []
     for frame, line in islice(traceback.walk_stack(None), _FRAMES):
-        if not (file := frame.f_code.co_filename).startswith(_FOLDER):
+        if not is_own_file(file := frame.f_code.co_filename):
             places.append((file, line))
         elif places:
             break  # The rest is the loop, or the start of a thread.
