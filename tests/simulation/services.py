@@ -28,7 +28,7 @@ import uvicorn
 import werkzeug.serving
 from django.core.cache.backends.redis import RedisCache
 
-from comity.blocks.programs.faults import KINDS
+from comity.blocks.programs.run.faults import KINDS
 
 FAULTS_S = 8
 PAUSE_S = 0.5

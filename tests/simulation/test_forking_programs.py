@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from comity.blocks import SimulatedCluster
-from comity.blocks.programs import channels
+from comity.blocks.programs.children import channels
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks are simulated only on Linux")
 

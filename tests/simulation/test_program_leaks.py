@@ -22,8 +22,8 @@ from tests.support.waiting import until
 
 from comity import AsyncClient, Client
 from comity.blocks import AsyncLock, Election, Lock, SimulatedCluster
-from comity.blocks.programs.forked_seeds import Forking
-from comity.blocks.programs.seeds import SeededTest
+from comity.blocks.programs.seeds.forked_seeds import Forking
+from comity.blocks.programs.seeds.seeds import SeededTest
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ from typing import Any
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory, diverts
-from comity.blocks.programs.lives import refuse_in_forked_child
-from comity.blocks.programs.output import current_process
-from comity.blocks.programs.traffic import Tap
+from comity.blocks.programs.net.traffic import Tap
+from comity.blocks.programs.process.lives import refuse_in_forked_child
+from comity.blocks.programs.process.output import current_process
 from comity.checkers import Event
 from comity.formats.calls import (
     Command,

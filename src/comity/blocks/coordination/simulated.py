@@ -16,9 +16,9 @@ from typing import Any, TypeVar, cast
 import hiredis
 
 from comity.blocks._cluster_history import CommandHistory
-from comity.blocks.programs.lives import Life, current_life
-from comity.blocks.programs.network import NetworkLoop
-from comity.blocks.programs.ports import NODE_PORTS
+from comity.blocks.programs.net.network import NetworkLoop
+from comity.blocks.programs.net.ports import NODE_PORTS
+from comity.blocks.programs.process.lives import Life, current_life
 from comity.client.runtimes import PATIENCE_S, Flag, Runtime
 from comity.formats.calls import (
     Argument,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import hiredis
 
-from comity.blocks.programs.lives import current_life
-from comity.blocks.programs.network import NetworkLoop
+from comity.blocks.programs.net.network import NetworkLoop
+from comity.blocks.programs.process.lives import current_life
 from comity.blocks.replicated.calls import Call
 from comity.blocks.replicated.protocol.copy import CLOSE_S, Copy
 from comity.blocks.replicated.protocol.entries import Join

@@ -2,7 +2,8 @@
 
 import pytest
 
-from comity.blocks.programs import garbage, runs
+from comity.blocks.programs.core import garbage
+from comity.blocks.programs.run import runs
 
 
 @pytest.fixture(autouse=True)

@@ -1,0 +1,1 @@
+"""Makes threads, locks, `asyncio.run` and SQLite block in virtual time."""

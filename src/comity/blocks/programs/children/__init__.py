@@ -1,0 +1,1 @@
+"""`os.fork` and `multiprocessing` in a simulated process."""

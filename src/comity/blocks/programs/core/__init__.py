@@ -1,0 +1,1 @@
+"""Callbacks, the means to replace a function, and the draws of stalls and faults."""

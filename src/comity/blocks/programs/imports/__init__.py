@@ -1,0 +1,1 @@
+"""Each life's own modules, environment and streams, and what a command or name runs."""

@@ -1,0 +1,1 @@
+"""Names, ports, connections and sockets in the simulated network."""

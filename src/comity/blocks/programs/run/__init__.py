@@ -1,0 +1,1 @@
+"""One call of `run_async`, with its processes and injected faults."""

@@ -1,0 +1,1 @@
+"""Runs a test with many seeds, and reports and shrinks a failure."""

@@ -1,0 +1,1 @@
+"""The clocks, random numbers and signals of a run, and the calls that it refuses."""

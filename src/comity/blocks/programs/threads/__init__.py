@@ -1,0 +1,1 @@
+"""The real threads of a run, of which one runs at a time."""
