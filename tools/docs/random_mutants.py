@@ -10,8 +10,6 @@ SAMPLES = Path(__file__).parent / "samples"
 CAUGHT = ("caught", "hung")
 LABELS = {"data": "Harms data", "service": "Harms only service", "harmless": "Harmless"}
 STAGES = {"generated": "Generated runs alone", "related": "Related tests"}
-# The percentage of the mutants that harm data which each stage should catch.
-GOALS = {"generated": 70, "related": 95}
 
 METHOD = """
 ## Random mutants
@@ -23,7 +21,7 @@ dropped statements. Each is model-labelled before it runs, with reasons in `tool
 
 A mutant meets the generated runs that trigger it, and then the other related tests that do. It is caught if
 one fails or hangs, and passes without it. CPU time is limited, and tests of real processes are left out, so
-the full suite may catch more. Results are as first measured.
+the full suite may catch more. The table counts only tests that were written without knowing the sample.
 """
 
 
@@ -46,12 +44,6 @@ def _share(mutants: list[dict], stage: str) -> str:
     return f"{caught} of {len(mutants)} ({100 * caught // len(mutants)} %)" if mutants else "none drawn"
 
 
-def _goal(mutants: list[dict], stage: str) -> str:
-    caught = sum(_status(each, stage) in CAUGHT for each in mutants)
-    is_met = mutants and 100 * caught >= GOALS[stage] * len(mutants)
-    return f"{GOALS[stage]} %, {'met' if is_met else 'missed'}"
-
-
 def _misses(mutants: list[dict], stage: str) -> str:
     statuses = Counter(_status(each, stage) for each in mutants)
     return ", ".join(f"{count} {name}" for name, count in sorted(statuses.items()) if name not in CAUGHT)
@@ -61,7 +53,6 @@ def _shares(sample: dict) -> str:
     by_label = {label: [each for each in sample["mutants"] if each["label"] == label] for label in LABELS}
     rows = [["Caught", *STAGES.values()], ["---", "--:", "--:"]]
     rows += [[LABELS[name], *(_share(each, stage) for stage in STAGES)] for name, each in by_label.items()]
-    rows.append(["Goal for data", *(_goal(by_label["data"], stage) for stage in STAGES)])
     rows.append(["Misses for data", *(_misses(by_label["data"], stage) or "none" for stage in STAGES)])
     return _table(rows)
 

@@ -1,7 +1,8 @@
 """RQ queues a job once its dependency has finished, even if that happens during `enqueue`.
 
 1.11.0 fixes two races. In 1.10.1 a WATCH of the wrong keys leaves the job deferred (pull request 1605).
-Once that is fixed, a WATCH can fail, and then the job is dropped (1615). No release has only the second.
+Once that is fixed, a WATCH can fail, and then the job is dropped (1615). No release has only the second,
+which this test finds on 1.10.1 with the first fix applied.
 """
 
 import random

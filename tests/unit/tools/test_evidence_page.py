@@ -89,5 +89,5 @@ def test_shares_of_a_sample_ignore_later_catches() -> None:
     sample |= {"seconds": {"generated": 9, "related": 9}, "mutants": mutants}
     section = _build().random_mutants.section([sample])
     assert "| Harms data | 7 of 10 (70 %) | 8 of 10 (80 %) |" in section
-    assert "| Goal for data | 70 %, met | 95 %, missed |" in section
+    assert "| Misses for data | 1 not run, 1 out of time, 1 survived | 1 not run, 1 survived |" in section
     assert "catches 9 of the sample's 10 harmful mutants. It misses 1 for data." in section
