@@ -30,7 +30,7 @@ from comity.simulator.sim_profiles import TRIALS
 
 PYSYNCOBJ = "pysyncobj==0.3.17"
 NODES = 3
-RELEASE = "ede0750d"
+RELEASE = "3084e94b"
 """The commit of the previous release."""
 
 

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not can_run(), reason="needs root, systemd-nspawn, sshd and sudo"),
 ]
-RELEASE, RELEASE_VERSION = LAST, "0.8.0"
+RELEASE, RELEASE_VERSION = LAST, "0.9.0"
 BACKUP = "file:///var/backups/comity"
 MAX_PAUSE_S = 10
 

@@ -17,13 +17,7 @@ from tests.releases.old_sources import LAST, files_of
 from tests.releases.surface.python_names import listed_in
 
 LIBRARY = "tests/unit/blocks/"
-CORRECTIONS = {
-    # The test leaves a stopped copy running, which may start again in time to outvote the next one.
-    f"{LIBRARY}replicated/test_changed_code.py": (
-        "number = number_to_accept(start(WithFee))",
-        "number = number_to_accept(stopped := start(WithFee)); stopped.abort()",
-    ),
-}
+CORRECTIONS = {}
 """Repairs of the release's tests that passed only by their timing: path -> a text, and its replacement."""
 
 

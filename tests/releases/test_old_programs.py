@@ -14,7 +14,6 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
-from threading import Event, Thread
 
 import pytest
 import redis
@@ -38,7 +37,8 @@ LIBRARY_BLOCKS = {
     *first_blocks(
         1, "README", "library", "logical-clocks", "testing-asyncio-programs", "waiting-for-changes"
     ),
-    *first_blocks(2, "authentication", "clocks", "eventual-consistency", "failure-detectors", "partitioners"),
+    *first_blocks(1, "authentication"),
+    *first_blocks(2, "clocks", "eventual-consistency", "failure-detectors", "partitioners"),
     *first_blocks(2, "paxos", "replicated-objects", "replicated-values", "tracing"),
     *first_blocks(3, "connection-pools", "load-balancers", "quorums"),
     *first_blocks(4, "embedded", "simulated-cluster"),
@@ -52,7 +52,6 @@ CLIENT_BLOCKS = {
     *first_blocks(4, "python-client"),
 }
 """Whole programs that connect to a node."""
-ETCD_RECIPES = sorted(first_blocks(5, "migrating-from-etcd"))
 ELECTION_BLOCKS = {"coordination#0": "running", "coordination#1": "starting"}
 FRAGMENTS = {
     *first_blocks(1, "histories", "laboratory", "model-checker", "writing-a-protocol"),
@@ -60,9 +59,9 @@ FRAGMENTS = {
     *("history-checker#1", "history-checker#2", "history-checker#3", "leases#1"),
 }
 """Blocks with a test of their own."""
-RUN = {*LIBRARY_BLOCKS, *CLIENT_BLOCKS, *ETCD_RECIPES, *ELECTION_BLOCKS, *FRAGMENTS}
+RUN = {*LIBRARY_BLOCKS, *CLIENT_BLOCKS, *ELECTION_BLOCKS, *FRAGMENTS}
 NOT_RUN = {
-    **dict.fromkeys(first_blocks(4, "source-guide"), "a patch to comity's own source"),
+    **dict.fromkeys(first_blocks(2, "source-guide"), "a patch to comity's own source"),
     **dict.fromkeys(first_blocks(3, "frameworks"), "settings of Celery and RQ"),
     "byzantine-keyspaces#0": "needs four nodes and a signed charter",
     "cluster-clients#1": "needs Valkey GLIDE",
@@ -222,32 +221,6 @@ def test_async_lease_block_writes_its_report(node, store):
     assert "done" in store.hvals("report")
 
 
-@pytest.mark.processes
-def test_etcd_recipes_lock_update_elect_and_register(node, store):
-    def work(_token):
-        assert next(recipes["observe"](client)) == b"candidate"
-        raise InterruptedError
-
-    recipes, stopped = {}, Event()
-    for name in ETCD_RECIPES:
-        recipes = run_block(name, **recipes)
-    store.config_set("comity-changes", "yes")
-    with comity.Client("127.0.0.1", node.port) as client:
-        assert recipes["publish"](client, "draft")
-        assert "draft" in store.hvals("report")
-        store.set("title", "draft")
-        recipes["update"](client, "title", bytes.upper)
-        assert store.get("title") == "DRAFT"
-        with pytest.raises(InterruptedError):
-            recipes["campaign"](client, "candidate", work)
-        service = Thread(target=recipes["register"], args=(client, "web", "a:80", stopped), daemon=True)
-        service.start()
-        until("the service is registered", lambda: store.hgetall("services:web") == {"a:80": "ready"})
-        stopped.set()
-        service.join()
-    assert not store.exists("services:web")
-
-
 def test_model_with_a_specification_holds():
     Path("lock.py").write_text(block("model-checker#0"))
     done = cli("explore lock.py")
@@ -351,3 +324,12 @@ def test_order_service_passes_its_audit_in_a_simulation():
     write_examples(LAST, Path())
     done = python("examples/orders/simulate.py")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_shop_with_an_outbox_ships_every_order_in_a_simulation():
+    write_examples(LAST, Path())
+    test = "test_orders.py::test_every_order_ships[shop_with_outbox]"
+    done = python(
+        "-m", "pytest", "-p", "no:hypothesispytest", "--comity-seeds=1", test, cwd="examples/outbox"
+    )
+    assert done.returncode == 0, done.stdout

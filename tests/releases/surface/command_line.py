@@ -49,18 +49,19 @@ def _parse(words):
     return accepted, " ".join(output.getvalue().split())[-160:], trees[-1] if trees else None
 
 
-def _sample_values(parameter):
+def _sample_values(command, parameter):
     """Values of which one should fit the parameter."""
     default = parameter.default
     defaults = [str(default)] if default and isinstance(default, str | Path | int | float) else []
-    return [*defaults, "1", _FILE, *getattr(parameter.type, "choices", ())]
+    choices = parameter.shell_complete(typer.Context(command), "")
+    return [*defaults, "1", "2379", _FILE, *(each.value for each in choices)]
 
 
 def _uses(command):
     """For the bare command and each of its parameters: a label, and lists of words that may exercise it."""
     yield "", [[]]
     for parameter in command.params:
-        values = _sample_values(parameter)
+        values = _sample_values(command, parameter)
         if not parameter.opts[0].startswith("-"):
             if not parameter.required:
                 yield parameter.name.upper(), [[value] for value in values]
@@ -94,11 +95,7 @@ def record():
     recorded = {word: [word] for word in _BUILT_IN if _parse([word])[0]}
     for name in COMMANDS:
         tree = _parse([name, "--help"])[2]
-        subcommands = getattr(tree, "commands", {})
-        # 8432aa1 builds a separate tree for each command; later releases build one tree for all.
-        recorded.update(
-            _record_command(subcommands[name] if set(COMMANDS) <= set(subcommands) else tree, [name])
-        )
+        recorded.update(_record_command(tree.commands[name], [name]))
     return recorded
 
 
