@@ -1,7 +1,7 @@
 """Make a release: set the version, update the changelog, build the distributions, commit and tag.
 Then raise the floor for the next one.
 
-    make release VERSION=0.9.0
+    make release VERSION=0.10.0
 
 Nothing is pushed or uploaded. If a step fails, the edited files are restored.
 """
@@ -42,7 +42,7 @@ def notes_for(version: str, changelog: str) -> str:
     it.
     """
     if not re.fullmatch(VERSION, version):
-        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.9.0")
+        raise ValueError(f"{version!r} is not MAJOR.MINOR.PATCH; for example: make release VERSION=0.10.0")
     notes = changelog.partition(UNRELEASED)[2].partition("\n## ")[0].strip()
     if not notes:
         raise ValueError(f"{CHANGELOG} has nothing under Unreleased; describe the changes there")

@@ -23,7 +23,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: localhost/comity:0.9.0
+          image: localhost/comity:0.10.0
           args: [backup, run, "$(BACKUP_URL)", --spool, /data/spool, --encryption-key, "file:/secrets/backup.key",
                  --linger]
           envFrom:

@@ -90,7 +90,7 @@ spec:
       # All pods of a StatefulSet mount the same Secret. This step keeps the other nodes' private keys out of the node.
       initContainers:
         - name: secrets
-          image: localhost/comity:0.9.0
+          image: localhost/comity:0.10.0
           command:
             - sh
             - -ec
@@ -118,7 +118,7 @@ spec:
             - {name: secrets, mountPath: /secrets}
       containers:
         - name: comity
-          image: localhost/comity:0.9.0
+          image: localhost/comity:0.10.0
           command:
             - sh
             - -ec

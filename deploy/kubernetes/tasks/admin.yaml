@@ -19,7 +19,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: admin
-      image: localhost/comity:0.9.0
+      image: localhost/comity:0.10.0
       command: [sleep, 8h]
       env:
         - name: COMITY_URL

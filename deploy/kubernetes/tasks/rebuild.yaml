@@ -23,7 +23,7 @@ spec:
             matchLabels: {statefulset.kubernetes.io/pod-name: comity-2}
   containers:
     - name: rebuild
-      image: localhost/comity:0.9.0
+      image: localhost/comity:0.10.0
       command:
         - sh
         - -ec

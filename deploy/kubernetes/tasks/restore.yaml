@@ -37,7 +37,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: localhost/comity:0.9.0
+      image: localhost/comity:0.10.0
       # Add --at for an earlier recovery point than the latest.
       args: [restore, "$(BACKUP_URL)", --encryption-key, "env:BACKUP_KEY", --config, /config/comity.toml,
              --keep-reporting]

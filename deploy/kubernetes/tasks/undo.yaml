@@ -24,7 +24,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: comity-backup}
   containers:
     - name: undo
-      image: localhost/comity:0.9.0
+      image: localhost/comity:0.10.0
       command: [sleep, 8h]
       envFrom:
         - configMapRef: {name: comity-backup}

@@ -94,7 +94,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 17)
+SUPPORTED = Formats(FIRST, 18)
 """The formats of the stored data that this version of comity can read."""
 
 RUNNABLE = Formats(FLOOR, SUPPORTED.newest)
