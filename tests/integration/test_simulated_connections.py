@@ -627,8 +627,12 @@ async def closes_during_serve_forever(bench):
     return twice, await serving, await outcome(server.serve_forever())
 
 
-@pytest.mark.parametrize("function", PROGRAMS)
-def test_program_gives_the_same_result_on_both_loops(function):
-    real = asyncio.run(run(function))
+async def results_of_all():
+    """They share one simulation, because starting one costs more than a program."""
+    return {function.__name__: await asyncio.create_task(run(function)) for function in PROGRAMS}
+
+
+def test_programs_give_the_same_results_on_both_loops():
+    real = {function.__name__: asyncio.run(run(function)) for function in PROGRAMS}
     for seed in (1, 2):
-        assert SimulatedCluster(1, seed=seed).run_async(run(function)) == real
+        assert SimulatedCluster(1, seed=seed).run_async(results_of_all()) == real

@@ -444,13 +444,23 @@ def plain_result_of(function):
         return function(kit)
 
 
-@pytest.mark.parametrize("function", PROGRAMS, ids=lambda function: function.__name__)
-def test_simulated_sockets_do_what_real_ones_do(function):
-    async def main(cluster):
-        return await cluster.start(result_of if is_async else plain_result_of, function)
-
+def real_result_of(function):
     is_async = inspect.iscoroutinefunction(function)
-    real = asyncio.run(result_of(function)) if is_async else plain_result_of(function)
+    return asyncio.run(result_of(function)) if is_async else plain_result_of(function)
+
+
+async def simulated_results(cluster):
+    """Each program is a process of one simulation, because starting one costs more than a program."""
+    results = {}
+    for function in PROGRAMS:
+        runner = result_of if inspect.iscoroutinefunction(function) else plain_result_of
+        async with asyncio.timeout(60):
+            results[function.__name__] = await cluster.start(runner, function)
+    return results
+
+
+def test_simulated_sockets_do_what_real_ones_do():
+    real = {function.__name__: real_result_of(function) for function in PROGRAMS}
     for seed in (1, 2):
         cluster = SimulatedCluster(1, seed=seed)
-        assert cluster.run_async(main(cluster), timeout_s=60) == real
+        assert cluster.run_async(simulated_results(cluster)) == real
