@@ -7,7 +7,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
@@ -77,8 +78,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.no_forks)
 
 
-def pytest_sessionstart() -> None:
+def pytest_collection() -> None:
     """Pause the garbage collector while the tests are collected, which frees almost nothing."""
+    # Hypothesis's first example searches the heap for the owner of a generator, which must not be frozen yet.
+    given(st.none())(lambda _: None)()
     gc.set_threshold(1_000_000)
 
 

@@ -1,17 +1,23 @@
-"""Runs a test in a process without other threads."""
+"""Keeps other threads from running during a test."""
 
 import functools
-import multiprocessing
+import sys
+import time
+
+LONGER_THAN_A_TEST_S = 60.0
 
 
 def alone(test):
-    """Run `test` in a fork, because `tracemalloc` also counts what other threads allocate."""
+    """Let `test` keep the GIL unless it blocks, because `tracemalloc` counts what any thread allocates."""
 
     @functools.wraps(test)
-    def run_in_fork(**arguments):
-        fork = multiprocessing.get_context("fork").Process(target=test, kwargs=arguments)
-        fork.start()
-        fork.join()
-        assert fork.exitcode == 0, "the captured output has the traceback"
+    def run_alone(**arguments):
+        interval_s = sys.getswitchinterval()
+        sys.setswitchinterval(LONGER_THAN_A_TEST_S)
+        try:
+            time.sleep(0)  # A thread that already waits for the GIL would take it after the former interval.
+            test(**arguments)
+        finally:
+            sys.setswitchinterval(interval_s)
 
-    return run_in_fork
+    return run_alone

@@ -54,7 +54,7 @@ def test_plaintext_is_rejected_on_every_port(node: TlsNode) -> None:
 
 def test_tls_1_1_is_rejected(node: TlsNode) -> None:
     """A client offers only TLS 1.1, as in a downgrade attack."""
-    with pytest.raises((ssl.SSLError, ConnectionError)):
+    with pytest.deprecated_call(match="TLSv1_1"), pytest.raises((ssl.SSLError, ConnectionError)):
         node.connect(node.node.redis_port, max_version=ssl.TLSVersion.TLSv1_1)
 
 

@@ -89,7 +89,7 @@ class TlsNode:
         context.check_hostname = False
         context.load_verify_locations(self.path / "secrets" / tls.CA_CERTIFICATE_FILE)
         if max_version is not None:
-            context.minimum_version = ssl.TLSVersion.TLSv1
+            context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
             context.maximum_version = max_version
             context.set_ciphers("ALL:@SECLEVEL=0")
         if client_cert is not None:
