@@ -3,12 +3,17 @@
 import gc
 import re
 import sys
+from contextlib import ExitStack
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+
+from comity.simulator.extension import extended_by
+from comity_selftest import SUITE
 
 ROOT = str(Path(__file__).parent.parent)
 if ROOT not in sys.path:
@@ -49,6 +54,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Give every simulation the self-tests' workloads, mutants and checks, except in `comity simulate`."""
+    stack = ExitStack()
+    stack.enter_context(extended_by(SUITE))
+    config.add_cleanup(stack.close)
+
+
 @cache
 def _is_in(folders: tuple[Path, ...], path: Path) -> bool:
     return any(map(path.is_relative_to, folders))
@@ -87,6 +99,8 @@ def pytest_collection() -> None:
 
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from walking all imported modules and collected tests again and again."""
+    if "comity.simulator.simulation" in sys.modules:
+        import_module(SUITE)  # Imported during a test, the mutants would keep what that test has patched.
     gc.freeze()
     gc.set_threshold(10_000, 10, 20)
 
@@ -99,5 +113,5 @@ def rewrite(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def state_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the simulator's `state_checks` observe the in-memory clusters of a generated test."""
+    """Let the self-tests' `state_checks` observe the in-memory clusters of a generated test."""
     monkeypatch.setattr("tests.support.memory_cluster.Cluster.has_state_checks", True)

@@ -1,9 +1,9 @@
-"""Run the simulator's default campaign, and report the branches of the request path that it never ran.
+"""Run the self-tests' default campaign, and report the branches of the request path that it never ran.
 
     python -m tools.branch_coverage raft=500 chain=100 primary-backup=100 --jobs 2
 
-Each seed is checked as in `comity simulate`. The exit status is 1 if a seed fails or has no verdict, or if
-less than `GOAL` of the request path's branches ran.
+Each seed is checked as in `python -m comity_selftest`. The exit status is 1 if a seed fails or has no
+verdict, or if less than `GOAL` of the request path's branches ran.
 """
 
 import argparse
@@ -50,31 +50,19 @@ def run_measured(
     """Run one seed. Return what went wrong, or "", and the number of generated rounds."""
     measurement = _started(folder, packages)
     from comity.simulator.campaign import Plan, run_seed
+    from comity.simulator.extension import extended_by
+    from comity.simulator.workload_table import options_among, workloads
+    from comity_selftest import SUITE
 
     protocol, seed = task
-    plan = (
-        Plan(protocol=protocol, only="generated")
-        if only_generated
-        else Plan(
-            protocol=protocol,
-            also=(
-                "generated",
-                "crowd",
-                "bystanders",
-                "load",
-                "lookalikes",
-                "queues",
-                "sentinels",
-                "rollbacks",
-                "rewinds",
-                "revisions",
-                "sweeps",
-                "combined",
-                "logs",
-            ),
+    with extended_by(SUITE):
+        every = tuple(options_among(workloads()))
+        plan = (
+            Plan(protocol=protocol, only="generated")
+            if only_generated
+            else Plan(protocol=protocol, also=every)
         )
-    )
-    result, _ = run_seed(plan, seed)
+        result, _ = run_seed(plan, seed)
     measurement.save()
     if result.violation is not None:
         return f"{result.violation.kind}: {result.violation.detail.splitlines()[0]:.300}", result.rounds

@@ -3,7 +3,8 @@
 Two new environments are made without the lock file. One gets the git URL of HEAD with the newest
 dependencies. The other gets the wheel of the work tree with every dependency and extra at its lower bound,
 beside arq, and runs `use_dependencies.py`. In each one, outside the checkout, `comity up` starts three nodes
-and `count_across_failover.py` runs against them. Each also runs the examples of the building blocks.
+and `count_across_failover.py` runs against them. Each also runs the examples of the building blocks, and the
+second the simulations of the README and of the manual's page on protocols.
 """
 
 import argparse
@@ -28,6 +29,14 @@ FAILOVER = ROOT / "tools" / "count_across_failover.py"
 DEPENDENCIES = ROOT / "tools" / "use_dependencies.py"
 EXAMPLE_RUNNER = ROOT / "tools" / "run_examples.py"
 LIBRARY_PAGES = sorted((ROOT / "docs" / "library").glob("*.md"))
+SIMULATIONS = (
+    "--replication raft --seed 1",
+    "--protocol relay.py --seeds 2 --jobs 2",
+    "--protocol relay.py --mutants",
+    "--protocol abd.py --mutants",
+    "--protocol viewstamped.py --seed 0",
+)
+"""Options of `comity simulate` that must pass without the self-tests."""
 ARQ = "arq==0.28.*"
 STEP_TIMEOUT_S = 300
 ENVIRONMENT = {
@@ -40,8 +49,8 @@ class CheckError(Exception):
     """A step failed. The message includes its output."""
 
 
-def run(*command: str | Path, cwd: Path) -> str:
-    """Run a command and return its output."""
+def run(*command: str | Path, cwd: Path, expected: int = 0) -> str:
+    """Run a command that must exit with the code `expected`, and return its output."""
     words = [str(word) for word in command]
     # A file, not a pipe: `comity up --detach` leaves processes behind that could keep a pipe open.
     with tempfile.TemporaryFile("w+") as output:
@@ -49,7 +58,7 @@ def run(*command: str | Path, cwd: Path) -> str:
             code = subprocess.call(
                 words, cwd=cwd, env=ENVIRONMENT, stdout=output, stderr=output, timeout=STEP_TIMEOUT_S
             )
-            problem = f"exited with {code}" if code else ""
+            problem = f"exited with {code}" if code != expected else ""
         except subprocess.TimeoutExpired:
             problem = f"did not end within {STEP_TIMEOUT_S} s"
         output.seek(0)
@@ -74,6 +83,19 @@ def free_base_port() -> int:
     return reserve_block([offset + node for _, offset in PORTS for node in range(3)])
 
 
+def check_simulations(comity: Path, directory: Path) -> str:
+    """Simulate a built-in protocol, a new one and the examples, and catch a built-in mutant."""
+    run(comity, "new", "protocol", "relay", cwd=directory)
+    for example in (ROOT / "examples" / "protocols").glob("*.py"):
+        shutil.copy(example, directory)
+    for options in SIMULATIONS:
+        run(comity, "simulate", *options.split(), cwd=directory)
+    mutant = "--mutant votes-for-anybody --seed 0 --no-shrink"
+    if "VIOLATION of" not in run(comity, "simulate", *mutant.split(), cwd=directory, expected=1):
+        raise CheckError(f"comity simulate {mutant} reports no violation")
+    return f"{len(SIMULATIONS) + 1} simulations ran"
+
+
 def check(python: str, requirements: list[str], directory: Path, has_extras: bool) -> str:
     """Install into a new environment, run the programs against new clusters, and return their reports."""
     directory.mkdir()
@@ -89,6 +111,7 @@ def check(python: str, requirements: list[str], directory: Path, has_extras: boo
     if has_extras:
         program = shutil.copy(DEPENDENCIES, directory)
         reports.append(run(installed, program, str(free_base_port()), cwd=directory).strip())
+        reports.append(check_simulations(comity, directory))
     program, port = shutil.copy(FAILOVER, directory), str(free_base_port())
     try:
         run(comity, "up", "--detach", "--no-restart", "--base-port", port, cwd=directory)
@@ -113,6 +136,8 @@ def main() -> int:
         (wheel,) = folder.glob("comity-*.whl")
         if not zipfile.Path(wheel, "comity/py.typed").exists():
             raise CheckError("the wheel has no py.typed, so type checkers would ignore its annotations")
+        if zipfile.Path(wheel, "comity_selftest/").exists():
+            raise CheckError("the wheel contains the self-tests")
         url = f"git+{ROOT.as_uri()}"
         installations = {
             "wheel, oldest, with arq and extras": ([str(wheel), *oldest(), ARQ], True),

@@ -4,7 +4,7 @@
     make mutants ARGS="NAME PREFIX*"   # only these
 
 A seed that still catches its mutant stays. Otherwise the first catching seed replaces it. The seeds are in
-src/comity/simulator/mutants/seeds.json; `tests/simulation/test_mutants.py` starts from them.
+the seeds.json beside the mutants; `tests/simulation/test_mutants.py` starts from them.
 
 A run of all mutants is recorded for the evidence page, and resumes if it is interrupted. A run of some is
 recorded as a later one. Neither is recorded while the source has changes that are not committed.
@@ -22,11 +22,23 @@ from tools.docs import named_mutants
 
 from comity.simulator.campaign import MutantSearch, cores, hunt
 from comity.simulator.coverage import catching_seeds
-from comity.simulator.mutants import all_mutants
+from comity.simulator.extension import extended_by
+from comity.simulator.mutants import MUTANTS, all_mutants
 from comity.workers import Unfinished, spread
+from comity_selftest import SUITE
 
-SEEDS = Path(__file__).parents[1] / "src" / "comity" / "simulator" / "mutants" / "seeds.json"
+SOURCE = Path(__file__).parents[1] / "src"
+SEEDS = {
+    "": SOURCE / "comity/simulator/mutants/seeds.json",
+    SUITE: SOURCE / "comity_selftest/mutants/seeds.json",
+}
+"""The files, by the simulator's extension that their mutants need."""
 PROGRESS = Path(__file__).parents[1] / "results" / "mutants.json"
+
+
+def extension_for(name: str) -> str:
+    """Return the simulator's extension for a mutant. `comity simulate` must catch its own without any."""
+    return "" if any(mutant.name == name for mutant in MUTANTS) else SUITE
 
 
 def failure_of(hunted: MutantSearch) -> str:
@@ -40,19 +52,22 @@ def failure_of(hunted: MutantSearch) -> str:
 
 def search(name: str) -> MutantSearch:
     """Try the mutant's recorded seed, and search from seed 0 if that does not catch it."""
-    if name in catching_seeds():
-        hunted = hunt(name, first=catching_seeds()[name][0], seeds=1, healthy=1)
-        if hunted.seed is not None or hunted.healthy:
-            return hunted
-    return hunt(name, healthy=1)
+    with extended_by(extension_for(name)):
+        if name in catching_seeds():
+            hunted = hunt(name, first=catching_seeds()[name][0], seeds=1, healthy=1)
+            if hunted.seed is not None or hunted.healthy:
+                return hunted
+        return hunt(name, healthy=1)
 
 
 def write(seeds: dict[str, tuple[int, str]]) -> None:
     """Write one line for each mutant, so that changes to different mutants merge."""
-    lines = (f" {json.dumps(name)}: {json.dumps(seeds[name])}" for name in sorted(seeds))
-    draft = SEEDS.with_suffix(".new")  # A worker may be reading the file.
-    draft.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-    draft.replace(SEEDS)
+    for extension, file in SEEDS.items():
+        names = sorted(name for name in seeds if extension_for(name) == extension)
+        lines = (f" {json.dumps(name)}: {json.dumps(seeds[name])}" for name in names)
+        draft = file.with_suffix(".new")  # A worker may be reading the file.
+        draft.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        draft.replace(file)
 
 
 def searches(names: list[str], jobs: int) -> Iterator[tuple[str, dict]]:
@@ -92,6 +107,7 @@ def _resumed(origin: dict[str, str]) -> dict:
     return origin | {"results": {}, "reruns": {}}
 
 
+@extended_by(SUITE)
 def main(arguments: Sequence[str]) -> int:
     """Update the seeds and the record, and return 1 if a mutant is not caught."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)

@@ -9,7 +9,7 @@ from benchmarks.machine import facts
 FIGURES, EVIDENCE = Path("tools/docs/figures.json"), Path("tools/docs/evidence.json")
 MEASURED_PATHS = (
     *("src", "requirements.lock"),
-    *(":!src/comity/version.py", ":!src/comity/simulator/mutants/seeds.json", ":!*.md"),
+    *(":!src/comity/version.py", ":!src/*/mutants/seeds.json", ":!*.md"),
 )
 """The files whose change makes a result stale, as git pathspecs."""
 

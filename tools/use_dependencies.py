@@ -66,7 +66,7 @@ def main(port: int) -> None:
         run("backup", "verify", *backup)
     finally:
         run("down")
-    run("simulate", "--seeds", "1", "--nodes", "3", "--no-generated", "--faults", "none", "--jobs", "1")
+    run("simulate", "--seeds", "1", "--nodes", "3", "--faults", "none", "--jobs", "1")
     print("all modules import, and TLS, Lua, metrics, a backup and a simulation work")
 
 

@@ -62,7 +62,7 @@ jobs:
           python-version-file: .python-version
       - run: make .venv/.user
       - name: Simulate the default mode with seeds that no earlier run had
-        run: .venv/bin/comity simulate --start-seed "$((1000000 + GITHUB_RUN_NUMBER * 200))" --seeds 200
+        run: .venv/bin/python -m comity_selftest --start-seed "$((1000000 + GITHUB_RUN_NUMBER * 200))" --seeds 200
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.commands.shrinking import show
+from comity.simulator.commands.text import show
 from comity.simulator.faults.steps.choice import FAILED_STEPS
 from comity.simulator.faults.steps.paths import FAMILIES
 from comity.simulator.settings import Case, Fault, Round

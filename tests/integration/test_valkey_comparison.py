@@ -7,8 +7,8 @@ from tests.differential.comparison import Comparison
 from tests.differential.servers import InMemory, Server, comity_processes, valkey, valkey_program
 
 from comity.formats.resp import integer
-from comity.simulator.commands.shrinking import show
 from comity.simulator.commands.steps import Pipeline, Transaction, command
+from comity.simulator.commands.text import show
 from comity.store.types.hashes import commands as hashes
 
 pytestmark = pytest.mark.stable_leader

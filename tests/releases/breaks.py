@@ -26,7 +26,24 @@ def released(path, *names):
     return tuple(f"tests/unit/{path}::test_{name}" for name in names)
 
 
-BREAKS = []
+BREAKS = [
+    Break(
+        "The package and its simulator carry no tests of comity itself",
+        "replace `comity simulate` with `python -m comity_selftest` in a clone",
+        interfaces=(
+            r"cli comity simulate --[\w-]+ is refused: .*`python -m comity_selftest`",
+            r"python comity\.simulator\.campaign\.Plan lost \.(backend|bystander|crowd|generated|load)_case$",
+            # Counts that are listed only if they are not 0, as they were in the further workloads.
+            r".*JSON key: comity simulate --json: \.(restores\.|operations\.(fail|info))",
+        ),
+    ),
+    Break(
+        "A violation names its workload once",
+        "read a violation's `workload` instead of its flags",
+        interfaces=(r"python comity\.simulator\.campaign\.MutantSearch lost \.to_json$",),
+    ),
+    Break("A saved case has a server's features by default", "For its former timing, set each to `false`"),
+]
 
 
 def unexplained_interfaces(problems, breaks=BREAKS):

@@ -15,13 +15,16 @@ SCRIPT = """
 import gc, json, sys
 gc.set_threshold(50_000)
 from comity.simulator.campaign import Plan
+from comity.simulator.extension import extended_by
 from comity.simulator.generate import run_case
 from comity.simulator.settings import encode_case
+from comity_selftest import SUITE
 from hashlib import blake2b
 found = {}
 for plan, seed in json.loads(sys.argv[1]):
-    case = Plan(**plan).case(seed)
-    result = run_case(case)
+    with extended_by(SUITE):
+        case = Plan(**plan).case(seed)
+        result = run_case(case)
     found[f"{plan} {seed}"] = [
         blake2b(encode_case(case)).hexdigest(), result.trace_hash, result.events, result.operations
     ]

@@ -9,10 +9,10 @@ from comity.node.groups.idempotency import ProxyRequestIds
 from comity.replica import SnapshotRead
 from comity.simulator.campaign import Plan
 from comity.simulator.generate import case_of, run_case
-from comity.simulator.leftovers import aftermath
 from comity.simulator.settings import Settings
 from comity.store.sessions.receipts import Receipts
 from comity.units import SECOND_NS
+from comity_selftest.leftovers import aftermath
 
 SHORT_SEED, LONG_SEED = 0, aftermath.LONG_EVERY_SEEDS - 1
 
@@ -108,7 +108,7 @@ def test_replies_beyond_the_window_of_a_request_id_are_found(monkeypatch):
 def test_channel_that_a_proxy_does_not_free_is_found(monkeypatch):
     monkeypatch.setattr(ProxyRequestIds, "free_channel", lambda *_: None)
     monkeypatch.setattr(aftermath, "PATIENCE_NS", 3 * SECOND_NS)
-    assert "keeps abandoned tickets" in run_case(Plan().bystander_case(23)).violation.detail
+    assert "keeps abandoned tickets" in run_case(Plan(only="bystanders").case(23)).violation.detail
 
 
 def test_request_id_that_a_backend_keeps_for_two_days_is_found(monkeypatch):

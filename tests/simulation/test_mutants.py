@@ -4,15 +4,17 @@ import warnings
 
 import pytest
 from msgspec.structs import replace
-from tools.mutant_seeds import failure_of
+from tools.mutant_seeds import extension_for, failure_of
 
 from comity.simulator.campaign import hunt
 from comity.simulator.coverage import catching_seeds
+from comity.simulator.extension import extended_by
 from comity.simulator.generate import run_case
 from comity.simulator.mutants import all_mutants, mutant_named
 from comity.simulator.settings import Case, encode_case
 from comity.simulator.simulation import Result
-from comity.simulator.workload_table import WORKLOADS, workload_for
+from comity.simulator.workload_table import workload_for
+from comity_selftest.table import WORKLOADS
 
 SAMPLE = (
     *("confirms-deposed-leader", "appends-at-any-index", "half-commits", "digest-of-any-flush"),
@@ -39,7 +41,8 @@ CONTROLS: dict[bytes, Result] = {}
 
 def run_controls_once(case: Case) -> Result:
     if case.mutant:
-        return run_case(case)
+        with extended_by(extension_for(case.mutant)):
+            return run_case(case)
     if (encoded := encode_case(case)) not in CONTROLS:
         CONTROLS[encoded] = run_case(case)
     return CONTROLS[encoded]

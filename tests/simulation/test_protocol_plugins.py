@@ -132,7 +132,7 @@ def test_plugin_error_is_reported_in_one_line(message: str, capsys: Captured) ->
 
 
 def test_protocol_option_accepts_built_in_name(capsys: Captured) -> None:
-    assert comity("simulate --protocol chain --seed 1 --seconds 0.5 --nodes 1 --no-generated") == 0
+    assert comity("simulate --protocol chain --seed 1 --seconds 0.5 --nodes 1") == 0
     assert capsys.readouterr().out.startswith("chain, seed 1")
 
 

@@ -9,13 +9,14 @@ from comity.node.control.migration.log_source import LogSource
 from comity.node.runtime.config import NodeLimits
 from comity.simulator.errors import ViolationFound
 from comity.simulator.generate import run_case
-from comity.simulator.state_checks import replicas
-from comity.simulator.workload_table import WORKLOADS, Parameters
+from comity.simulator.workload_table import Parameters
 from comity.store.commands import two_phase
 from comity.store.machine.batch_dedup import BatchDedupTable
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import TxnTable
+from comity_selftest.state_checks import replicas
+from comity_selftest.table import WORKLOADS
 
 KEYS = [f"k{number}" for number in range(6)]
 RECORD_OUTCOME, NEXT_WITH_RECORDS = TxnTable.record_outcome, LogSource.next_with_records

@@ -2,7 +2,10 @@
 
 from msgspec.structs import replace
 
-from comity.simulator.settings import SERVER_SWITCHES, Case
+from comity.simulator.settings import Case
+
+SERVER_SWITCHES = ("repairs", "waiters", "alerts", "records_destructive")
+"""The settings for what a server always does."""
 
 
 def without_server_switches(case: Case) -> Case:

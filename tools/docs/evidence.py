@@ -1,4 +1,4 @@
-"""Generate the results in docs/reference/test-evidence.md from the JSON output of `comity simulate`.
+"""Generate the results in docs/reference/test-evidence.md from the JSON output of the self-tests.
 
     python -m tools.docs.evidence [RESULT.json ...]
 
@@ -20,14 +20,17 @@ from tools.docs import named_mutants, random_mutants
 from tools.guards import areas, shares
 from tools.provenance import stamp
 
-from comity.simulator.mutants import all_mutants
+from comity.simulator.mutants import MUTANTS
 from comity.simulator.sim_profiles import TRIALS, VARIANTS
+from comity_selftest import PROGRAM
+from comity_selftest.mutants import MUTANTS as SELF_TEST_MUTANTS
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "reference" / "test-evidence.md"
 KEPT = HERE / "evidence.json"
 FIRST_KEPT_HEADING = "\n## Tests of each guarantee\n"
 
+ALL_MUTANTS = (*MUTANTS, *SELF_TEST_MUTANTS)
 SEPARATE = ("byzantine", "engine")
 """Replication modes that `--all` does not run."""
 MODES = {**TRIALS, **{name: VARIANTS[name] for name in SEPARATE}}
@@ -41,16 +44,16 @@ LEVELS = {name: mode.level for name, mode in MODES.items()} | {COMBINED: MODES["
 FIELDS = ("seeds", "passed", "simulated_ms", "faults", "operations", "restarts")
 
 COMMANDS = """\
-comity simulate --all --seeds N --json
-comity simulate --seeds N --json
-comity simulate --combined --seeds N --json
-comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds N --json
-comity simulate --replication engine --seeds N --json"""
+python -m comity_selftest --all --seeds N --json
+python -m comity_selftest --seeds N --json
+python -m comity_selftest --combined --seeds N --json
+python -m comity_selftest --replication byzantine --nodes 4 --byzantine 1 --seeds N --json
+python -m comity_selftest --replication engine --seeds N --json"""
 
 HEAD = f"""# Test evidence
 
 These are randomized tests, not formal proofs. `make evidence` records the results of these
-[simulations](../verifying/simulator.md):
+[self-tests](../verifying/simulator.md#self-tests):
 
 ```sh
 {COMMANDS}
@@ -96,7 +99,11 @@ def merge(found: dict[str, Any], result: dict[str, Any], origin: dict[str, str])
         rows = {COMBINED: result}
     else:
         rows = result
-    if not rows or not rows.keys() <= LEVELS.keys():
+    if (
+        not rows
+        or not rows.keys() <= LEVELS.keys()
+        or any(row.get("program") != PROGRAM for row in rows.values())
+    ):
         raise ValueError(f"expected the output of one of these commands:\n{COMMANDS}")
     for mode, row in rows.items():
         found["seeds"][mode] = {"level": LEVELS[mode], **{name: row[name] for name in FIELDS}, **origin}
@@ -112,7 +119,7 @@ def _mode_row(mode: str, found: dict[str, Any], record: dict[str, Any] | None) -
             f"{sum(row['operations'].values()):,}",
             row["commit"],
         ]
-    mutants = named_mutants.cell(record, [mutant.name for mutant in all_mutants() if mutant.protocol == mode])
+    mutants = named_mutants.cell(record, [mutant.name for mutant in ALL_MUTANTS if mutant.protocol == mode])
     return f"| `{mode}` | {LEVELS[mode]} | {' | '.join(figures)} | {mutants} |\n"
 
 
@@ -126,7 +133,7 @@ def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     record = named_mutants.read(named_mutants.RECORD)
     text = HEAD + "".join(_mode_row(mode, found, record) for mode in sorted(LEVELS)) + MUTANT_HEAD
-    text += named_mutants.summary(record, [mutant.name for mutant in all_mutants()])
+    text += named_mutants.summary(record, [mutant.name for mutant in ALL_MUTANTS])
     text += _reach_section(shares.published())
     text += random_mutants.section(random_mutants.published())
     current = PAGE.read_text()

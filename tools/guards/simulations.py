@@ -3,8 +3,11 @@
 import pytest
 
 from comity.simulator.campaign import Plan
+from comity.simulator.extension import extended_by
 from comity.simulator.generate import run_case
-from comity.simulator.workload_table import WORKLOADS, Parameters
+from comity.simulator.workload_table import Parameters
+from comity_selftest import SUITE
+from comity_selftest.table import WORKLOADS
 
 BASIC = "basic"
 DEFAULT_SEEDS = 8
@@ -39,5 +42,6 @@ UPGRADE_EVERY_SEEDS = 4
 def test_seed(workload: str, mode: str, seed: int) -> None:
     plan = Plan(protocol=mode, mixed=(seed + 1) % UPGRADE_EVERY_SEEDS == 0)
     asked = Parameters(mode, plan.duration_ms, plan.mixed, plan.feeds, plan.searches)
-    result = run_case(plan.case(seed) if workload == BASIC else WORKLOADS[workload].case(seed, asked))
+    with extended_by(SUITE):
+        result = run_case(plan.case(seed) if workload == BASIC else WORKLOADS[workload].case(seed, asked))
     assert result.violation is None, result.violation

@@ -43,6 +43,7 @@ def simulate_every_mode(
         codes.append(exit_code_of(summary))
         outcomes[trial.name] = {
             "level": trial.level,
+            "program": simulations.edition.program,
             "options": simulations.campaign_options(plan, seeds),
             **summary.to_json(),
         }

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from comity.simulator.settings import Case
 
 
-def write_case(case: Case, folder: Path) -> dict[str, str]:
+def write_case(case: Case, folder: Path, program: str) -> dict[str, str]:
     """Write a simulation case's reproducer, diagrams and histories. Return their paths by label, and the
     replay command under "replay".
     """
@@ -29,7 +29,7 @@ def write_case(case: Case, folder: Path) -> dict[str, str]:
         "diagram": str(write_diagram(recording, file.with_suffix(".svg"))),
         "page": str(write_diagram(recording, file.with_suffix(".html"))),
         **{f"history of {level}": str(path) for level, path in histories.items()},
-        "replay": f"comity simulate --replay {shlex.quote(str(file))}",
+        "replay": f"{program} --replay {shlex.quote(str(file))}",
     }
 
 

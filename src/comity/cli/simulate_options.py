@@ -102,7 +102,7 @@ class ScenarioOptions:
         if only and not (only - without) & applicable:
             why = "".join(
                 f" ({family} faults apply to {scope} only)"
-                for family, scope in (("membership", "raft"), ("backup", "the combined workload"))
+                for family, scope in (("membership", "raft"), ("backup", "the self-tests' combined workload"))
                 if (only - without) & parse_fault_kinds(family)
             )
             raise ValueError(

@@ -18,7 +18,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """A violated guarantee or invariant."""
 
     kind: str
-    """The category, which shrinking preserves. The main ones:
+    """The category, which shrinking preserves. The main ones, with those of the self-tests and their modules:
     - state-machine-safety: different entries were applied at one index.
     - election-safety: two nodes led the same term, or a vote or an election broke Raft's rules.
     - durability, commit, membership, stale-read: a step broke a rule of Raft or the WAL; see `oracles`.

@@ -13,6 +13,7 @@ from comity.replica.sim_profiles import DiagramStyle, SimProfile
 from comity.simulator import mutants, sim_profiles
 from comity.simulator.mutants import Mutant
 from comity.simulator.mutants.mutation import replacements_of
+from comity.simulator.workload_table import workloads
 
 
 class Included(NamedTuple):
@@ -47,12 +48,16 @@ def include(source: str) -> Included:
             raise UnusableProtocol(
                 f"the simulation profile name {min(taken)!r} is already in use; choose another name"
             )
-        names = [bug.name for bug in (*mutants.MUTANTS, *bugs)]
+        names = [bug.name for bug in (*mutants.all_mutants(), *bugs)]
         for bug in bugs:
             if names.count(bug.name) > 1:
                 raise UnusableProtocol(f"two mutants are named {bug.name!r}; choose another name")
             if bug.trial and bug.trial not in tried:
                 raise UnusableProtocol(f"the trial of {bug.name} must be one of {', '.join(tried)}")
+            if bug.workload and bug.workload not in workloads():
+                raise UnusableProtocol(
+                    f"remove the workload of {bug.name}: only comity's self-tests have any"
+                )
             for owner, attribute, _ in replacements_of(bug):
                 if not hasattr(owner, attribute):
                     raise UnusableProtocol(f"{bug.name} replaces {attribute}, which {owner.__name__} lacks")

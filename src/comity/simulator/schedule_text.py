@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.parsing.scalars import InvalidValueError, parse_duration
-from comity.simulator.commands.shrinking import show
+from comity.simulator.commands.text import show
 from comity.simulator.faults.on_events import EVENTS
 from comity.simulator.faults.steps.paths import STEPS
 from comity.simulator.runtime.message_names import shortened

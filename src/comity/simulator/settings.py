@@ -8,8 +8,6 @@ from comity.simulator.commands.steps import Step
 
 FORMAT = 1
 """Format version of saved cases."""
-SERVER_SWITCHES = ("repairs", "waiters", "alerts", "records_destructive")
-"""The settings for what a server always does. They exist so that older saved cases replay."""
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,7 +111,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     scrub_ms: int = 0
     """The interval at which scrubs are requested, or 0 to turn the scrub off; see `scrubs`."""
     thresholds: dict[str, int] = {}
-    """Smaller values for internal thresholds, by their names in `rounds.thresholds`."""
+    """Smaller values for internal thresholds, by their names in the self-tests' `thresholds`."""
     scan_tombstones: int = 0
     """If not 0, a bounded scan gives up at this many deleted records in a row; see `runtime.tombstones`."""
     keeps_segments: bool = True
@@ -448,7 +446,9 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     rounds: tuple[Round, ...] = ()
-    """The generated workload. This field and the next ones decide the workload; see `workload_table`."""
+    """The generated workload. The fields from here to `is_strict` decide the workload, and only
+    comity's self-tests set them; see `workload_table`.
+    """
     load: Load | None = None
     crowd: Crowd | None = None
     bystanders: Bystanders | None = None
@@ -466,6 +466,14 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     is_strict: bool = False
     """Whether the checks apply that only comity's own modes must pass. Their generators set it."""
     format: int = FORMAT
+
+    @property
+    def is_basic(self) -> bool:
+        """Whether it has none of the fields that decide another workload."""
+        fields = self.__struct_fields__
+        return not any(
+            getattr(self, name) for name in fields[fields.index("rounds") : fields.index("is_strict")]
+        )
 
     @property
     def checks_clocks(self) -> bool:
@@ -490,8 +498,4 @@ def decode_case(data: bytes) -> Case:
         raise msgspec.ValidationError(
             f"the case has format {case.format}, but this version reads format {FORMAT}"
         )
-    # A case that was saved before a switch existed ran without its feature.
-    saved = msgspec.json.decode(data).get("settings", {})
-    implied = dict.fromkeys(SERVER_SWITCHES, False) | {"waiting_clients": saved.get("waiters", False)}
-    missing = {name: value for name, value in implied.items() if name not in saved}
-    return msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, **missing))
+    return case

@@ -53,13 +53,15 @@ def spread[Task, Found](
     backend: str = "loky",
     notify: Notify = silent,
     worker_timeout_s: float = WORKER_TIMEOUT_S,
+    packages: tuple[str, ...] = (),
 ) -> Iterator[Found]:
     """Start workers, yield `function`'s result for every task in completion order, and shut the workers down.
 
     `jobs` is the number of local processes. Closing the iterator cancels all calls. Raises `BackendMissing`
-    if the backend is unavailable, and `Unfinished` at the end if some tasks have no result.
+    if the backend is unavailable, and `Unfinished` at the end if some tasks have no result. A Dask worker
+    is used only if it has the same source of comity and of `packages`.
     """
-    workers = workers_of(backend, jobs, notify)
+    workers = workers_of(backend, jobs, notify, packages)
     try:
         yield from spread_over(workers, function, tasks, notify=notify, worker_timeout_s=worker_timeout_s)
     finally:
@@ -217,7 +219,7 @@ def backend_at(backend: str, address: str) -> str:
     return f"{backend}@{address}" if address else backend
 
 
-def workers_of(backend: str, jobs: int, notify: Notify = silent) -> Workers:
+def workers_of(backend: str, jobs: int, notify: Notify = silent, packages: tuple[str, ...] = ()) -> Workers:
     """Start or connect to the workers of `backend`: local processes (loky), Dask or Ray.
 
     Dask uses the address encoded by `backend_at`, and Ray uses RAY_ADDRESS; without one, each starts a local
@@ -225,5 +227,5 @@ def workers_of(backend: str, jobs: int, notify: Notify = silent) -> Workers:
     """
     name, _, address = backend_at(*backend.partition("@")[::2]).partition("@")
     if name == "dask":
-        return Dask(jobs, address, notify)
+        return Dask(jobs, address, notify, packages)
     return Ray(jobs) if name == "ray" else LocalWorkers(jobs)

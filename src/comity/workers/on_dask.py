@@ -36,17 +36,19 @@ TASK_LOCK = threading.Lock()
 
 
 @cache
-def code_version() -> str:
-    """Return comity's version, a digest of its sources and the Python version. Any code change can alter the
-    run that a simulation seed produces.
+def code_version(*packages: str) -> str:
+    """Return comity's version, a digest of its sources and those of `packages`, and the Python version. Any
+    code change can alter the run that a simulation seed produces. Raises `ImportError`.
     """
-    root, digest = Path(__file__).parents[1], hashlib.sha256()
-    for file in sorted(root.rglob("*.py")):
-        digest.update(file.relative_to(root).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")
+    digest = hashlib.sha256()
+    for package in ("comity", *packages):
+        root = Path(import_module(package).__path__[0])
+        for file in sorted(root.rglob("*.py")):
+            digest.update(file.relative_to(root).as_posix().encode() + b"\0" + file.read_bytes() + b"\0")
     return f"comity {__version__} ({digest.hexdigest()[:12]}) on Python 3.{sys.version_info.minor}"
 
 
-def _version_guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
+def _version_guard(wanted: str, packages: tuple[str, ...]) -> Callable[[bytes], tuple[str, str, Any]]:
     """Return a wrapper that runs a pickled call only if the worker's `code_version` equals `wanted`.
 
     The wrapper returns (worker address, code version, result or None). It is a closure, so it is pickled by
@@ -61,10 +63,12 @@ def _version_guard(wanted: str) -> Callable[[bytes], tuple[str, str, Any]]:
         address = get_worker().address
         try:
             from comity.workers.on_dask import TASK_LOCK, code_version  # noqa: PLW0406 - the worker's own
-        except ImportError as error:
+
+            found = code_version(*packages)
+        except (ImportError, TypeError) as error:  # Another version may take other arguments.
             return address, f"no compatible comity ({error})", None
-        if code_version() != wanted:
-            return address, code_version(), None
+        if found != wanted:
+            return address, found, None
         with TASK_LOCK:
             return address, wanted, cloudpickle.loads(call)()
 
@@ -78,7 +82,7 @@ class Dask:
 
     batch_s = 20.0
 
-    def __init__(self, jobs: int, address: str, notify: Notify) -> None:
+    def __init__(self, jobs: int, address: str, notify: Notify, packages: tuple[str, ...] = ()) -> None:
         try:
             dask, distributed = import_module("dask"), import_module("dask.distributed")
         except ImportError as error:
@@ -87,7 +91,8 @@ class Dask:
             ) from error
         self.died: tuple[type[BaseException], ...] = (distributed.KilledWorker,)
         self.notify = notify
-        self.local_code_version = code_version()
+        self.packages = packages
+        self.local_code_version = code_version(*packages)
         self.incompatible_workers: dict[str, str] = {}
         """Maps each worker that runs different code to its code version."""
         self.has_succeeded = False
@@ -161,7 +166,7 @@ class Dask:
         )
         executor = self.client.get_executor(pure=False, **placement)
         guarded = executor.submit(
-            _version_guard(self.local_code_version), cloudpickle.dumps(partial(function, task))
+            _version_guard(self.local_code_version, self.packages), cloudpickle.dumps(partial(function, task))
         )
         guarded.add_done_callback(partial(self._on_call_done, call))
         return call

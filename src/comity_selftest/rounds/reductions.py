@@ -5,9 +5,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from comity.simulator.commands.shrinking import smaller
 from comity.simulator.settings import Case, Round, Session
 from comity.simulator.simulation import Result
+from comity_selftest.commands.shrinking import smaller
 
 
 def _fewer[Item](items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:

@@ -16,6 +16,7 @@ from comity.simulator.mutants.crashes import CRASH, blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import always
 from comity.simulator.simulation import Result
 from comity.store.errors import CommandError
+from comity_selftest import SUITE
 
 NAME = "ack-before-fsync"
 LOST_WRITE = Violation(kind="linearizability", detail="a write is lost")
@@ -81,7 +82,7 @@ def test_violation_that_the_unchanged_code_has_too_catches_nothing(outcomes):
 @pytest.fixture
 def scratch(monkeypatch, tmp_path):
     """Let `mutant_seeds` search five seeds in this process, and write to a temporary folder."""
-    monkeypatch.setattr(mutant_seeds, "SEEDS", tmp_path / "seeds.json")
+    monkeypatch.setattr(mutant_seeds, "SEEDS", {"": tmp_path / "own.json", SUITE: tmp_path / "further.json"})
     monkeypatch.setattr(mutant_seeds, "PROGRESS", tmp_path / "progress.json")
     monkeypatch.setattr(named_mutants, "RECORD", tmp_path / "record.json")
     monkeypatch.setattr(provenance, "stamp", always({"commit": "first", "processor": "a processor"}))
@@ -101,7 +102,8 @@ def test_refresh_replaces_only_a_stale_or_missing_seed(
     monkeypatch.setattr(mutant_seeds, "catching_seeds", always(before))
     assert mutant_seeds.main([NAME]) == (expected is None)
     after = {} if expected is None else {NAME: [expected, LOST_WRITE.kind]}
-    assert json.loads(mutant_seeds.SEEDS.read_text()) == {"gate-open": [7, "model"], **after}
+    assert json.loads(mutant_seeds.SEEDS[""].read_text()) == after
+    assert json.loads(mutant_seeds.SEEDS[SUITE].read_text()) == {"gate-open": [7, "model"]}
 
 
 @pytest.mark.parametrize("is_same_source", [True, False])

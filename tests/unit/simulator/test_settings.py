@@ -4,7 +4,7 @@ import pytest
 from comity.keyspaces.feeds import SWITCH
 from comity.simulator.campaign import Plan
 from comity.simulator.generate import case_of
-from comity.simulator.settings import SERVER_SWITCHES, Case, decode_case, encode_case
+from comity.simulator.settings import Case, decode_case, encode_case
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -13,26 +13,13 @@ def test_case_round_trips_through_encoding(seed: int) -> None:
     assert decode_case(encode_case(case)) == case
 
 
-@pytest.mark.parametrize(
-    ("saved", "switched_on"),
-    [
-        (b'{"seed": 1}', set()),
-        (b'{"seed": 1, "settings": {"repairs": true, "waiters": false}}', {"repairs"}),
-        (b'{"seed": 1, "settings": {"waiters": true}}', {"waiters", "waiting_clients"}),
-    ],
-)
-def test_case_saved_before_a_switch_existed_keeps_its_meaning(saved: bytes, switched_on: set[str]) -> None:
-    settings = decode_case(saved).settings
-    assert {name for name in (*SERVER_SWITCHES, "waiting_clients") if getattr(settings, name)} == switched_on
-
-
 @pytest.mark.slow
 def test_some_default_seeds_have_each_optional_feature() -> None:
     plan = Plan(duration_ms=1000)
     storage = ("scrub_ms=1500", "hung-disk", "bad-block", "lost-table")
     for make, features in (
         (plan.case, (*storage, "wrong-value", "waiting_clients=True")),
-        (plan.generated_case, (*storage, SWITCH, "CreateIndex")),
+        (Plan(duration_ms=1000, only="generated").case, (*storage, SWITCH, "CreateIndex")),
     ):
         texts = [repr(make(seed)) for seed in range(60)]
         for feature in features:

@@ -1,20 +1,18 @@
 """Everything that selects or reports a workload comes from its row of the table."""
 
-import importlib
-import sys
-
 import pytest
 
-import comity.cli
-from comity.cli.main import main
 from comity.simulator import mutants
-from comity.simulator.campaign import MutantSearch, Plan, Summary, hunt
-from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.campaign import Plan, hunt
+from comity.simulator.errors import ViolationFound
+from comity.simulator.extension import extended_by
 from comity.simulator.mutants import Mutant
 from comity.simulator.mutants.mutation import always
 from comity.simulator.settings import Case
 from comity.simulator.simulation import Simulation
-from comity.simulator.workload_table import WORKLOADS, Workload
+from comity.simulator.workload_table import Workload
+from comity_selftest.command import main
+from comity_selftest.table import WORKLOADS
 
 
 class EchoCase(Case, frozen=True, kw_only=True):
@@ -37,7 +35,7 @@ def echo_case(seed, _):
 
 @pytest.fixture
 def new_workload(monkeypatch):
-    """Add a row and a mutant, and have the command read the table again."""
+    """Add a row and a mutant."""
     row = Workload(
         name="echoes",
         title="workload of echoes",
@@ -49,16 +47,13 @@ def new_workload(monkeypatch):
     )
     bug = (EchoSimulation, "answer", always(""))
     mutant = Mutant(name="silent", wrong="", rule="", replacements=(bug,), workload="echoes")
-    command = importlib.import_module("comity.cli.simulate")
-    monkeypatch.setattr(comity.cli, "simulate", command)
-    monkeypatch.delitem(sys.modules, command.__name__)
     monkeypatch.setitem(WORKLOADS, row.name, row)
     monkeypatch.setitem(mutants.INCLUDED, mutant.name, mutant)
 
 
 def simulate(capsys, *words):
     with pytest.raises(SystemExit) as end:
-        main(["simulate", *words])
+        main(words)
     return end.value.code, " ".join("".join(capsys.readouterr()).split())
 
 
@@ -91,15 +86,6 @@ def test_plan_rejects_an_unknown_workload():
             Plan(**fields)
 
 
-@pytest.mark.parametrize(
-    ("workload", "true"),
-    [("", set()), ("sweeps", {"is_sweep"}), ("backend", {"is_generated", "is_backend"})],
-)
-def test_json_of_a_violation_has_a_flag_for_each_workload(workload, true):
-    flags = "generated backend load crowd bystander lookalike queue sentinel attachment message rollback"
-    expected = {f"is_{each}": f"is_{each}" in true for each in f"{flags} combined sweep log rewind".split()}
-    violation = Violation(kind="data", detail="", workload=workload)
-    search = MutantSearch(mutant="m", seed=1, violation=violation, seeds=1, healthy={2: violation}).to_json()
-    (failure,) = Summary(failures={1: violation}).to_json()["failures"]
-    for shown in (failure, search["violation"], search["healthy"][2]):
-        assert {key: value for key, value in shown.items() if key.startswith("is_")} == expected
+def test_plan_without_an_extension_says_where_the_workloads_are():
+    with extended_by(""), pytest.raises(ValueError, match=r"'crowd'; .* `python -m comity_selftest`"):
+        Plan(only="crowd")

@@ -70,6 +70,13 @@ def test_paths_in_the_recipes_exist():
     assert [path for path in paths if not (SOURCE / path).exists() and not (ROOT / path).exists()] == []
 
 
+def test_paths_on_the_page_of_the_self_tests_exist():
+    page = ROOT / "src" / "comity_selftest" / "README.md"
+    paths = re.findall(r"(?:`|\]\()([\w.]+/[\w/.-]*)[`#)]", page.read_text())
+    assert paths
+    assert [path for path in paths if not (page.parent / path).exists() and not (ROOT / path).exists()] == []
+
+
 def test_package_list_is_complete_and_marks_the_public_packages():
     rows = re.findall(r"^\| `(\w+)/` \| \d+ \|( yes)? \|", (SOURCE / "README.md").read_text(), re.MULTILINE)
     interfaces = (ROOT / "docs" / "reference" / "public-interfaces.md").read_text()

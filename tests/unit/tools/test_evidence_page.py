@@ -40,6 +40,7 @@ def test_all_seeds_passed() -> None:
 
 ORIGIN = {"commit": "abc"}
 RESULT = {"seeds": 7, "passed": 6, "simulated_ms": 0, "faults": {"rot": 2}, "operations": {}, "restarts": 0}
+RESULT["program"] = "python -m comity_selftest"
 
 
 def test_results_of_separate_runs_are_merged() -> None:
@@ -56,6 +57,11 @@ def test_results_of_separate_runs_are_merged() -> None:
 def test_a_single_run_that_could_be_a_variant_is_rejected() -> None:
     with pytest.raises(ValueError, match="expected the output of"):
         _build().merge({"seeds": {}}, {"protocol": "quorum", **RESULT}, ORIGIN)
+
+
+def test_a_run_without_the_self_tests_is_rejected() -> None:
+    with pytest.raises(ValueError, match="expected the output of"):
+        _build().merge({"seeds": {}}, {"raft": RESULT | {"program": "comity simulate"}}, ORIGIN)
 
 
 def test_default_mode_alone_is_accepted_only_with_all_its_workloads() -> None:

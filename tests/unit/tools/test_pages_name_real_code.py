@@ -9,7 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "src" / "comity"
 MANUAL = sorted((ROOT / "docs").rglob("*.md"))
-SOURCE_PAGES = sorted([*SOURCE.rglob("*.md"), *(ROOT / "docs" / "contributing").glob("*.md")])
+SOURCE_PAGES = sorted([*SOURCE.parent.rglob("*.md"), *(ROOT / "docs" / "contributing").glob("*.md")])
 
 FENCED = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 LEADING_NAME = re.compile(r"([A-Za-z_][\w.]*)(?:\(.*|=.*)?")

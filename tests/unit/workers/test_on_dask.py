@@ -15,7 +15,7 @@ import pytest
 import comity
 from comity.cli.main import main
 from comity.workers import BackendMissing, silent, spread_over
-from comity.workers.on_dask import Dask
+from comity.workers.on_dask import Dask, code_version
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +63,18 @@ def test_nothing_runs_when_no_worker_has_matching_code(cluster: Any, tmp_path: P
         with pytest.raises(
             BackendMissing, match=f"no worker has comity 99; one has comity {comity.__version__}"
         ):
+            list(spread_over(workers, Path.touch, [tmp_path / "ran"]))
+    assert not (tmp_path / "ran").exists()
+
+
+def test_nothing_runs_when_a_further_package_differs(cluster: Any, tmp_path: Path, monkeypatch) -> None:
+    (source := tmp_path / "further" / "__init__.py").parent.mkdir()
+    source.write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    with closing(Dask(1, cluster.scheduler_address, silent, ("further",))) as workers:
+        source.write_text("CHANGED = True")
+        code_version.cache_clear()  # The cluster's worker runs in this process.
+        with pytest.raises(BackendMissing, match="no worker has comity"):
             list(spread_over(workers, Path.touch, [tmp_path / "ran"]))
     assert not (tmp_path / "ran").exists()
 

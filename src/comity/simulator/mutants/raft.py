@@ -13,7 +13,6 @@ from comity.protocols.raft.messages import AppendReply
 from comity.protocols.raft.records import hard_state_record
 from comity.replica import Members, NodeId, Record, Send
 from comity.replica.logged import DurableLog, Entry
-from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import LEADERS_CUT_OFF, MS, often, world
@@ -32,11 +31,6 @@ class TruncatingLog(DurableLog):
 
 _write_hard_state, _start = Elections.write_hard_state, RaftCore.start
 """The original methods, which the mutants wrap."""
-
-
-def time_out_despite_replies(self: HeartbeatRounds, now_ns: int, timeout_ns: int) -> bool:
-    """Never restart the quorum's timeout."""
-    return now_ns >= self.quorum_timeout_start_ns + timeout_ns
 
 
 def write_no_vote(self: Elections) -> None:
@@ -255,14 +249,5 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="commitIndex = min(leaderCommit, index of last new entry) (Raft paper, figure 2)",
         replacements=((RaftFollower, "committable_index", lambda role, index: min(index, role.log.last)),),
         plan=split_leaders,
-    ),
-    Mutant(
-        name="leader-ignores-its-quorum",
-        wrong="a leader steps down periodically, although its followers answer",
-        rule="a healthy cluster holds no election (Ongaro's thesis 6.2)",
-        replacements=((HeartbeatRounds, "quorum_timed_out", time_out_despite_replies),),
-        plan=world(plans.quick()),
-        nodes=3,
-        duration_ms=3_000,
     ),
 )

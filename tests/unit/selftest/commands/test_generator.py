@@ -7,12 +7,13 @@ import msgspec
 import pytest
 
 from comity.replica import SeededRng
-from comity.simulator.commands.shrinking import show, smaller
 from comity.simulator.commands.steps import Once, Pipeline, Step, Transaction, command, rounds, wire
+from comity.simulator.commands.text import show
 from comity.store.command_table import arity_fits
 from comity.store.introspection import syntax
 from comity_selftest.commands import forms
 from comity_selftest.commands.generator import Features, Generator
+from comity_selftest.commands.shrinking import smaller
 from comity_selftest.commands.values import Values
 
 SWITCHES = [field.name for field in msgspec.structs.fields(Features) if field.type is bool]

@@ -7,13 +7,13 @@ import pytest
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import SMALL, START_MS
 
-from comity.simulator.state_checks.derived_state import find_stale_state
 from comity.store.errors import CommandError
 from comity.store.limits import StoreLimits
 from comity.store.machine import indexer
 from comity.store.search import key_sets, upkeep
 from comity.store.search.effort import Effort
 from comity.store.search.ranking import ceilings, ranker
+from comity_selftest.state_checks.derived_state import find_stale_state
 
 FIELDS = {"title": "TEXT WEIGHT {}", "body": "TEXT", "t": "TAG", "n": "NUMERIC"}
 WORDS = ["red", "lamp", "lamps", "label", "desk", "green", "oak", "tea", "teas", "running", "run", "rare"]

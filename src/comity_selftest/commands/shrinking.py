@@ -1,22 +1,20 @@
-"""Simplifies and prints steps, so that a failure comes down to a few readable commands."""
+"""Simplifies steps, so that a failure comes down to a few readable commands."""
 
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from comity.simulator.commands.queries import Aggregate, AllOf, AnyOf, CreateIndex, Not, Search
+from comity.simulator.commands.queries import Aggregate, AllOf, AnyOf, Not, Search
 from comity.simulator.commands.steps import (
     Command,
     Disconnect,
     Once,
-    Pause,
     Pipeline,
     Script,
     Step,
     Transaction,
 )
-
-_SHOWN_WORDS = 16
+from comity.simulator.commands.text import SHOWN_WORDS
 
 
 def smaller(steps: Sequence[Step]) -> Iterator[list[Step]]:
@@ -57,43 +55,10 @@ def _simpler(step: Step) -> Iterator[Sequence[Step]]:
         case Disconnect(inner) if inner:
             yield [Disconnect()]
             yield [inner]
-        case Command(words) if len(words) > _SHOWN_WORDS:
+        case Command(words) if len(words) > SHOWN_WORDS:
             yield [Command(words[: len(words) - len(words) // 4 * 2])]
         case Search(index, query) | Aggregate(index, query):
             parts = query.parts if isinstance(query, AllOf | AnyOf) else ()
             simpler = (AllOf(), *parts, *([query.part] if isinstance(query, Not) else ()))
             choices = (type(step)(index, query), *(replace(step, query=each) for each in simpler))
             yield from ([each] for each in choices if each != step)
-
-
-def show(step: Step) -> str:
-    """Return a step as one line."""
-    match step:
-        case Command(words):
-            shown = " ".join(map(_word, words[:_SHOWN_WORDS]))
-            return shown + (f" ... ({len(words)} words)" if len(words) > _SHOWN_WORDS else "")
-        case Script(calls, keys, via, stops_at_error):
-            return f"{via}[{' '.join(keys)}] {'call' if stops_at_error else 'pcall'}({_all(calls)})"
-        case Transaction(body, watched, before, discards):
-            parts = [f"WATCH {' '.join(watched)}" if watched else "", _all(before), "MULTI", _all(body)]
-            return f"transaction({'; '.join(filter(None, parts))}; {'DISCARD' if discards else 'EXEC'})"
-        case Pipeline(steps):
-            return f"pipeline({_all(steps)})"
-        case Once(inner, _, sequence):
-            return f"once {sequence}({show(inner)})"
-        case Pause(inner, milliseconds):
-            return f"{show(inner)}; wait {milliseconds} ms"
-        case Disconnect(inner):
-            return f"disconnect({show(inner) if inner else ''})"
-        case CreateIndex() | Search() | Aggregate():
-            return ascii(" ".join(step.words()))[1:-1]
-        case _:
-            return repr(step)
-
-
-def _all(steps: Sequence[Step]) -> str:
-    return "; ".join(map(show, steps))
-
-
-def _word(word: str) -> str:
-    return (ascii(word[:24])[1:-1] or '""') + (f"...({len(word)} bytes)" if len(word) > 24 else "")

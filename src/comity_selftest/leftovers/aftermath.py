@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.leftovers.kinds import KINDS, REQUEST_S
-from comity.simulator.leftovers.stored import host_of
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
 from comity.simulator.runtime.step_limit import step_limit
 from comity.simulator.simulation import Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
+from comity_selftest.leftovers.kinds import KINDS, REQUEST_S
+from comity_selftest.leftovers.stored import host_of
 
 LONG_EVERY_SEEDS = 8
 """One in this many seeds checks the long retentions too."""

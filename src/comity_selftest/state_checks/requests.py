@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from comity.simulator.state_checks.steps import broken
+from comity_selftest.state_checks.steps import broken
 
 RequestName = tuple[bytes, ...]
 

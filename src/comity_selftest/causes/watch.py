@@ -8,9 +8,15 @@ import hiredis
 from comity.node.commands.pubsub.event_relay import REFRESH_NS
 from comity.node.host import Host
 from comity.protocols.raft import RaftCore
-from comity.simulator.causes.conversation import Conversation, Request
-from comity.simulator.causes.sources import Sources, after
-from comity.simulator.causes.symptoms import (
+from comity.simulator.errors import Violation
+from comity.simulator.runtime.process import Process
+from comity.simulator.sim_profiles import RAFT
+from comity.simulator.simulation import Simulation
+from comity.store.machine.migration_cursor import REPLACED
+from comity.units import MILLISECOND_NS
+from comity_selftest.causes.conversation import Conversation, Request
+from comity_selftest.causes.sources import Sources, after
+from comity_selftest.causes.symptoms import (
     CLOSED,
     CONFLICT,
     DELAY,
@@ -23,13 +29,7 @@ from comity.simulator.causes.symptoms import (
     Symptom,
     symptom_of,
 )
-from comity.simulator.causes.timeline import AFTERMATH_NS, Cause, can_avoid
-from comity.simulator.errors import Violation
-from comity.simulator.runtime.process import Process
-from comity.simulator.sim_profiles import RAFT
-from comity.simulator.simulation import Simulation
-from comity.store.machine.migration_cursor import REPLACED
-from comity.units import MILLISECOND_NS
+from comity_selftest.causes.timeline import AFTERMATH_NS, Cause, can_avoid
 
 UNEXPLAINED = "unexplained"
 """The kind of violation."""

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from typing import Any
 
 from comity.keyspaces.migrations import CLEARING
-from comity.simulator.causes.conversation import Request
-from comity.simulator.causes.timeline import Cause, Episode, Timeline
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.network import LINK_TIMEOUT_NS, Link
 from comity.simulator.settings import Fault, Hardware
 from comity.units import MICROSECOND_NS, MILLISECOND_NS
+from comity_selftest.causes.conversation import Request
+from comity_selftest.causes.timeline import Cause, Episode, Timeline
 
 
 def _each(cause: Cause, kinds: str) -> dict[str, Cause]:

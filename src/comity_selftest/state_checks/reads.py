@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.simulator.state_checks.images import cell_of, context_of
 from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.effects import ANY_DELETION
 from comity.store.state.key_versions import INDEX_BITS, INDEX_MASK, WATCHED
+from comity_selftest.state_checks.images import cell_of, context_of
 
 
 class Read(NamedTuple):

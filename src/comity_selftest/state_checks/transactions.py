@@ -7,14 +7,14 @@ from typing import NamedTuple
 import msgspec
 
 from comity.formats import resp
-from comity.simulator.state_checks.images import cell_of, context_of
-from comity.simulator.state_checks.reads import changed_key, reads_of_keys
-from comity.simulator.state_checks.steps import broken, run_counting
 from comity.store.command import Apply
 from comity.store.commands import two_phase
 from comity.store.commands.migration import MOVED
 from comity.store.machine.state_machine import StateMachine
 from comity.store.state.txn_table import WHOLE_GROUP, TxnId
+from comity_selftest.state_checks.images import cell_of, context_of
+from comity_selftest.state_checks.reads import changed_key, reads_of_keys
+from comity_selftest.state_checks.steps import broken, run_counting
 
 KIND = "transactions"
 _PLAIN_NO_VOTES = (two_phase.REFUSED, two_phase.CHANGED, two_phase.LOCKED, MOVED)

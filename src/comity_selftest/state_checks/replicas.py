@@ -5,17 +5,17 @@ from xxhash import xxh3_64_intdigest
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
-from comity.simulator.state_checks.groups import SUMMARY, Group, summary_of
-from comity.simulator.state_checks.images import Image, context_of, difference, image_of
-from comity.simulator.state_checks.locks import check_locks
-from comity.simulator.state_checks.migrations import Migrations, check_no_write
-from comity.simulator.state_checks.steps import RuleBroken, broken
-from comity.simulator.state_checks.stored_state import check_stored_state
-from comity.simulator.state_checks.surroundings import Surroundings
-from comity.simulator.state_checks.transactions import Outcomes
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import Answer
 from comity.store.persistence.flush import FlushJob
+from comity_selftest.state_checks.groups import SUMMARY, Group, summary_of
+from comity_selftest.state_checks.images import Image, context_of, difference, image_of
+from comity_selftest.state_checks.locks import check_locks
+from comity_selftest.state_checks.migrations import Migrations, check_no_write
+from comity_selftest.state_checks.steps import RuleBroken, broken
+from comity_selftest.state_checks.stored_state import check_stored_state
+from comity_selftest.state_checks.surroundings import Surroundings
+from comity_selftest.state_checks.transactions import Outcomes
 
 EVENTS_PER_IMAGE, EVENTS_PER_KEY = 2000, 20
 """Reading a group's whole state is paid for with events of the run, which keeps its share of the time low."""

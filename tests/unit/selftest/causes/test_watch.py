@@ -5,15 +5,15 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from comity.simulator.causes.conversation import Conversation
-from comity.simulator.causes.timeline import Cause
-from comity.simulator.causes.watch import Watch
 from comity.simulator.generate import run_case
 from comity.simulator.settings import Case, Fault, Settings
 from comity.simulator.simulation import Simulation
 from comity.simulator.workloads.clients import encode_command
 from comity.store.machine.migration_cursor import OVERFLOWED, REPLACED
 from comity.units import MILLISECOND_NS as MS
+from comity_selftest.causes.conversation import Conversation
+from comity_selftest.causes.timeline import Cause
+from comity_selftest.causes.watch import Watch
 
 NO_QUORUM = b"-CLUSTERDOWN no quorum: nothing was done\r\n"
 CONFLICT = b"-TRYAGAIN the transaction kept conflicting with other transactions\r\n"

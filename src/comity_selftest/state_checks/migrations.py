@@ -10,16 +10,16 @@ from comity.keyspaces import catalogue as catalogues
 from comity.keyspaces.catalogue import Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, FROZEN
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, Claim, Row
-from comity.simulator.state_checks.groups import Group
-from comity.simulator.state_checks.images import Key, cells_of, context_of, key_of
-from comity.simulator.state_checks.steps import broken
-from comity.simulator.state_checks.surroundings import Surroundings
-from comity.simulator.state_checks.transactions import Outcomes
 from comity.store.engines.memory import MemoryEngine
 from comity.store.leaderless.registers import decode_register, expires_ms, first_deadline, has_rows
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.values.rows import Rows
 from comity.store.values.value import Value
+from comity_selftest.state_checks.groups import Group
+from comity_selftest.state_checks.images import Key, cells_of, context_of, key_of
+from comity_selftest.state_checks.steps import broken
+from comity_selftest.state_checks.surroundings import Surroundings
+from comity_selftest.state_checks.transactions import Outcomes
 
 KIND = "migration"
 BACKEND_SKEW_MS = 10_000

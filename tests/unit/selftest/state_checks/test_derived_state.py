@@ -1,10 +1,10 @@
 import pytest
 
-from comity.simulator.state_checks.derived_state import find_stale_state
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.limits import StoreLimits
 from comity.store.machine.state_machine import StateMachine
+from comity_selftest.state_checks.derived_state import find_stale_state
 
 MISTAKES = {
     "the key count": lambda context: setattr(context, "keys", 3),

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from comity.simulator.state_checks.steps import broken
 from comity.store.payloads.batches import Batch
 from comity.store.sessions.tickets import FENCED
+from comity_selftest.state_checks.steps import broken
 
 Ticket = tuple[bytes, int]
 """A channel and a sequence number."""

@@ -2,10 +2,10 @@
 
 from collections import Counter
 
-from comity.simulator.state_checks.images import context_of
-from comity.simulator.state_checks.steps import broken
-from comity.simulator.state_checks.transactions import KIND
 from comity.store.machine.state_machine import StateMachine
+from comity_selftest.state_checks.images import context_of
+from comity_selftest.state_checks.steps import broken
+from comity_selftest.state_checks.transactions import KIND
 
 
 def check_locks(machine: StateMachine) -> None:

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from comity.simulator.causes.timeline import AVOIDABLE, OF_A_NODE, Cause
 from comity.units import MILLISECOND_NS
+from comity_selftest.causes.timeline import AVOIDABLE, OF_A_NODE, Cause
 
 SLOW_NS = 1_000 * MILLISECOND_NS
 """A reply that takes longer needs a cause."""

@@ -6,12 +6,6 @@ from functools import partial
 import msgspec
 
 from comity.formats.resp import OK
-from comity.simulator.state_checks.batches import Batches
-from comity.simulator.state_checks.images import Image, context_of
-from comity.simulator.state_checks.reads import changed_key, reads_of_keys
-from comity.simulator.state_checks.requests import Execution, Requests
-from comity.simulator.state_checks.steps import broken, run_counting
-from comity.simulator.state_checks.transactions import Outcomes, Participant
 from comity.store.command import Apply
 from comity.store.commands.once_receipts import RECEIPT
 from comity.store.commands.two_phase import KEEP
@@ -19,6 +13,12 @@ from comity.store.execution import LOG_DISPATCH
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import Answer, Batch
 from comity.store.state.context import CommandContext
+from comity_selftest.state_checks.batches import Batches
+from comity_selftest.state_checks.images import Image, context_of
+from comity_selftest.state_checks.reads import changed_key, reads_of_keys
+from comity_selftest.state_checks.requests import Execution, Requests
+from comity_selftest.state_checks.steps import broken, run_counting
+from comity_selftest.state_checks.transactions import Outcomes, Participant
 
 NO_WATCHES = msgspec.msgpack.encode([])
 

@@ -17,9 +17,9 @@ from comity.node.runtime.timers import TimerId
 from comity.node.search.aggregate_commands import AggregateCommands
 from comity.protocols.paxos import PaxosCore
 from comity.replica import NEVER
-from comity.simulator.leftovers import sessions, stored
-from comity.simulator.leftovers.stored import host_of
 from comity.simulator.runtime.process import Process
+from comity_selftest.leftovers import sessions, stored
+from comity_selftest.leftovers.stored import host_of
 
 REQUEST_S = 0
 """The retention of what ends with its request or its connection."""

@@ -4,10 +4,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.simulator.state_checks.derived_state import find_stale_state
-from comity.simulator.state_checks.groups import NO_WATCHES, Group
-from comity.simulator.state_checks.images import Image, context_of, difference, image_of, unmetered
-from comity.simulator.state_checks.steps import broken, run_counting
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
@@ -16,6 +12,10 @@ from comity.store.limits import StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import TxnTable
+from comity_selftest.state_checks.derived_state import find_stale_state
+from comity_selftest.state_checks.groups import NO_WATCHES, Group
+from comity_selftest.state_checks.images import Image, context_of, difference, image_of, unmetered
+from comity_selftest.state_checks.steps import broken, run_counting
 
 REPEATED_REQUESTS = 6
 """About how many requests of each kind are repeated."""

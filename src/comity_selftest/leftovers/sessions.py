@@ -5,12 +5,12 @@ from operator import attrgetter
 
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
-from comity.simulator.leftovers.stored import host_of, replicas
 from comity.simulator.runtime.process import Process
 from comity.store.limits import ReplicatedLimits
 from comity.store.sessions.channels import TICKET_PROTOCOL
 from comity.store.sessions.client_sessions import ClientRow
 from comity.store.sessions.receipts import Receipt
+from comity_selftest.leftovers.stored import host_of, replicas
 
 
 def _rows(process: Process) -> Iterator[tuple[bytes, ClientRow, ReplicatedLimits]]:
