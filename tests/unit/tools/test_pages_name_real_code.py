@@ -26,7 +26,7 @@ FOREIGN = {
     *("visibility_timeout", "acks_late", "pg_signal_backend", "verify_version"),
     *("failure_ttl", "result_ttl", "dead_max_jobs", "dead_message_ttl"),
     *("ClientOptions", "WithRetry", "default_socket_timeout", "ClientSetInfoConfig.DISABLED"),
-    *("RedisClient.setOptions", "LettuceClientOptionsBuilderCustomizer"),
+    *("RedisClient.setOptions", "LettuceClientOptionsBuilderCustomizer", "ClusterClient"),
     *("REPOSITORY_URL", "APP_PASSWORD", "MONITOR_PASSWORD", "WITH_REVERSE"),
     *("Ki", "Mi", "Gi", "Ti", "TiB", "_s"),
 }
