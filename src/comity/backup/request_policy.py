@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from comity.backup.errors import OutageError, TargetError
 from comity.backup.runtime import SYSTEM, Runtime
@@ -34,7 +34,6 @@ SLACK = 3
 POLL_S = 0.1
 """How soon a waiting request notices that its result is no longer wanted."""
 
-T = TypeVar("T")
 Advance = Callable[[int], None]
 """An attempt calls this with the amount that has arrived. It raises if the attempt is no longer needed."""
 
@@ -132,7 +131,7 @@ class Requester:
     def _patience(self) -> Patience:
         return LONG if self.waits_out_outages and self._has_replied else BRIEF
 
-    def run(self, request: Callable[[Advance], T], upload_bytes: int = 0) -> T:
+    def run[T](self, request: Callable[[Advance], T], upload_bytes: int = 0) -> T:
         """Call `request` until it returns or raises anything but `TransientError`. Raise `OutageError` if it
         makes no progress for too long.
         """
@@ -143,7 +142,7 @@ class Requester:
             attempts.is_over = True
             self._waiting.pop(attempts, None)
 
-    def _repeat(self, attempts: _Attempts[T], upload_bytes: int) -> T:
+    def _repeat[T](self, attempts: _Attempts[T], upload_bytes: int) -> T:
         slowest_upload_s = upload_bytes / MIN_RATE
         stall_s = max(STALL_S, SLACK * self._latency_s) + SLACK * upload_bytes / self._rate
         max_stall_s = max(MAX_STALL_S, stall_s, slowest_upload_s / 4)
@@ -189,7 +188,7 @@ class Requester:
         elif upload_bytes:
             self._latency_s = min(took_s, MAX_STALL_S)
 
-    def _check_patience(self, attempts: _Attempts[T], limit_s: float) -> None:
+    def _check_patience[T](self, attempts: _Attempts[T], limit_s: float) -> None:
         """Raise if the request is abandoned or has made no progress for `limit_s`, and log a long wait."""
         if is_abandoned():
             raise CancelledError

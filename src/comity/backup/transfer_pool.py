@@ -6,13 +6,10 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import ParamSpec, TypeVar
 
 CONCURRENCY = 8
 """The number of objects that one task fetches at once."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _this_thread = threading.local()
 
@@ -43,7 +40,7 @@ class TransferPool(Executor):
         self._threads: list[threading.Thread] = []
         self._abandoned = threading.Event()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a task."""
         future: Future[T] = Future()
 

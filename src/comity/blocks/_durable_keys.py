@@ -6,13 +6,12 @@ It performs no I/O: the generators yield commands, and are sent the reply or thr
 import json
 import re
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.formats.calls import Argument, Command, CommandError
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace
 
-T = TypeVar("T")
-_Steps = Generator[Command, Any, T]
+type _Steps[T] = Generator[Command, Any, T]
 
 
 class UnsuitableKeyspaceError(ValueError):

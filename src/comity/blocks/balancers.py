@@ -1,13 +1,11 @@
 """Load balancers for any objects, with the algorithms of comity's Python client. All are thread-safe."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, overload
 
 from comity.blocks._arguments import AnyKey, collection, integer, key_bytes, number, with_weights
 from comity.blocks._lock import CopyableLock
@@ -19,12 +17,6 @@ from comity.system.forks import after_fork
 
 __all__ = ["LoadBalancer", "RoundRobinLB", "Server"]
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    T = typing_extensions.TypeVar("T", default=Any)
-else:
-    T = TypeVar("T")
 
 _MAX_WEIGHT = 100
 _MIN_LOAD = 1e-9
@@ -102,7 +94,7 @@ def _servers_and_algorithm(arguments: Sequence[Any], named: dict[str, Any]) -> t
     return named.get("servers"), named.get("algorithm", "two-choices")
 
 
-class LoadBalancer[T](Subclassable):
+class LoadBalancer[T = Any](Subclassable):
     """`LoadBalancer(servers, algorithm="two-choices")` chooses one of `servers`, any objects, for each call.
 
     `algorithm` is `two-choices`, `round-robin`, `least-connections`, `consistent-hashing` or
@@ -275,7 +267,7 @@ class LoadBalancer[T](Subclassable):
             return f"<{type(self).__name__} {self._algorithm} servers={servers} in_flight={calls}>"
 
 
-class RoundRobinLB(LoadBalancer[T]):
+class RoundRobinLB[T = Any](LoadBalancer[T]):
     """A `LoadBalancer` that takes its servers in turn, beginning with the first or the heaviest."""
 
     def __init__(

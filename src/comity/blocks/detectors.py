@@ -6,12 +6,10 @@ detector's own ID, `members` are the IDs of the group, and `seed` varies the ran
 follow from `node`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -36,13 +34,6 @@ from comity.replica import SeededRng, Send
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 __all__ = ["FailureDetector", "HeartbeatDetector", "PhiAccrualDetector", "Status", "SwimDetector"]
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Node = typing_extensions.TypeVar("Node", bound=NodeId, default=int)
-else:
-    Node = TypeVar("Node", bound=NodeId)
 
 
 class _Verdicts:
@@ -212,7 +203,7 @@ class _GroupDetector[Node: NodeId](_Verdicts, Subclassable):
         return f"<{type(self).__name__} node={self._node!r} {_summary(self, self._members.values())}>"
 
 
-class _BeatDetector(_GroupDetector[Node]):
+class _BeatDetector[Node: NodeId](_GroupDetector[Node]):
     _detector: BeatDetector
 
     def receive_heartbeat(self, node_id: Node) -> None:
@@ -225,7 +216,7 @@ class _BeatDetector(_GroupDetector[Node]):
                 self._detector.on_heartbeat(now_ns, wire_id)
 
 
-class HeartbeatDetector(_BeatDetector[Node]):
+class HeartbeatDetector[Node: NodeId = int](_BeatDetector[Node]):
     """Declares a member dead after `timeout_s` without a heartbeat, and suspects it after half of that.
 
     `incarnation` must grow with each restart of the node. It defaults to the system time in milliseconds.
@@ -255,7 +246,7 @@ class HeartbeatDetector(_BeatDetector[Node]):
         )
 
 
-class PhiAccrualDetector(_BeatDetector[Node]):
+class PhiAccrualDetector[Node: NodeId = int](_BeatDetector[Node]):
     """Adapts its timeouts to the observed heartbeats (Hayashibara and others 2004).
 
     `suspect` and `dead` are thresholds of phi. A heartbeat reaches phi 3 by chance once in 10**3 times.
@@ -287,7 +278,7 @@ class PhiAccrualDetector(_BeatDetector[Node]):
         )
 
 
-class SwimDetector(_GroupDetector[Node]):
+class SwimDetector[Node: NodeId = int](_GroupDetector[Node]):
     """Probes one member per interval and gossips the results (Das and others 2002), with Lifeguard.
 
     A status changes only in `poll` and `receive`.

@@ -4,15 +4,13 @@ Keys are strings, bytes, integers or UUIDs. All partitioners are thread-safe. A 
 the current nodes, weights and boundaries, and not on the changes that led to them.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from xxhash import xxh3_64_intdigest
 
@@ -32,14 +30,6 @@ __all__ = [
     "RangePartitioner",
     "Rebalance",
 ]
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Node = typing_extensions.TypeVar("Node", bound=NodeId, default=str)
-else:
-    Node = TypeVar("Node", bound=NodeId)
-Key = TypeVar("Key", bound=AnyKey)
 
 
 class KeyMove[Key: AnyKey, Node: NodeId](NamedTuple):
@@ -69,14 +59,16 @@ class Rebalance[Partitioner]:
     before: Partitioner
     after: Partitioner
 
-    def moves(self: Rebalance[_Partitioner[Node]], keys: Iterable[Key]) -> list[KeyMove[Key, Node]]:
+    def moves[Node: NodeId, Key: AnyKey](
+        self: Rebalance[_Partitioner[Node]], keys: Iterable[Key]
+    ) -> list[KeyMove[Key, Node]]:
         """Return a move for each of `keys` whose owner changes."""
         moves = (
             KeyMove(key, self.before.owner(key), self.after.owner(key)) for key in collection("keys", keys)
         )
         return [move for move in moves if move.source != move.target]
 
-    def ranges(self: Rebalance[_ShardMap[Node]]) -> list[RangeMove[Node]]:
+    def ranges[Node: NodeId](self: Rebalance[_ShardMap[Node]]) -> list[RangeMove[Node]]:
         """Return the ranges of keys or hash slots that move, in ascending order.
 
         Raises `TypeError` for a `ConsistentHashPartitioner`, which has no ranges.
@@ -168,7 +160,7 @@ class _Partitioner[Node: NodeId](Subclassable):
         return f"{type(self).__name__}({list(self._nodes)})"
 
 
-class _ShardMap(_Partitioner[Node]):
+class _ShardMap[Node: NodeId](_Partitioner[Node]):
     _shards: Shards
     _edges: dict[bytes | None, Any]
     """How a `RangeMove` shows each shard's start, and under None the end of the last shard."""
@@ -193,7 +185,7 @@ class _ShardMap(_Partitioner[Node]):
         return [move for move in moves if move.source != move.target]
 
 
-class RangePartitioner(_ShardMap[Node]):
+class RangePartitioner[Node: NodeId = str](_ShardMap[Node]):
     """Gives each node a range of keys in byte order. Each boundary is the first key of the next node.
 
     With integers as boundaries, the keys are integers in numeric order.
@@ -252,7 +244,7 @@ class RangePartitioner(_ShardMap[Node]):
             return f"{type(self).__name__}({list(self._nodes)}, {list(self._boundaries)})"
 
 
-class HashPartitioner(_ShardMap[Node]):
+class HashPartitioner[Node: NodeId = str](_ShardMap[Node]):
     """Divides Redis Cluster's hash slots evenly. Keys with the same `{hash tag}` share a node.
 
     A change of nodes divides the slots again, so keys also move between the nodes that stay.
@@ -273,7 +265,7 @@ class HashPartitioner(_ShardMap[Node]):
         self._edges = {None: SLOTS, **{start: int.from_bytes(start) for start in self._shards.starts}}
 
 
-class ConsistentHashPartitioner(_Partitioner[Node]):
+class ConsistentHashPartitioner[Node: NodeId = str](_Partitioner[Node]):
     """Rendezvous hashing (Thaler and Ravishankar 1998): adding or removing a node moves only its own keys.
 
     The order of `nodes` does not matter. A lookup takes one hash for each node. A node's share of the keys is

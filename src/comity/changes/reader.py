@@ -12,7 +12,7 @@ import logging
 import math
 import re
 from collections.abc import Generator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from comity.changes.pages import CONTENTS, BadCursorError, Change, Page
 from comity.formats import phrases
@@ -36,9 +36,8 @@ _CONTENTS_CURSOR = re.compile(rf"{CONTENTS}:([0-9]{{1,20}}):(.+)")
 _GLOB_CHARACTER = re.compile(rb"[*?\[\]\\]")
 _LOG = logging.getLogger("comity")
 
-T = TypeVar("T")
 Command = tuple[str | bytes | int, ...]
-Steps = Generator[list[Command] | float, Sequence[Any], T]
+type Steps[T] = Generator[list[Command] | float, Sequence[Any], T]
 """A computation that yields commands to pipeline, and is sent their undecoded replies, or yields the most
 seconds to pause.
 """

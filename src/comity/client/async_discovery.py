@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import redis
 import redis.asyncio
@@ -25,8 +25,6 @@ from comity.client.discovery import (
 from comity.client.member import Member
 from comity.system.dialing import connect_to_any, resolve
 from comity.system.forks import never_destroy
-
-T = TypeVar("T")
 
 _TASK_NAME = "comity-discovery"
 _TICKS = 20
@@ -65,7 +63,7 @@ class _TcpProbe(adapter.AsyncConnection):
     def _end_silence(self) -> None:
         self._silent_ticks = 0
 
-    async def _unless_silent(self, work: Awaitable[T]) -> T:
+    async def _unless_silent[T](self, work: Awaitable[T]) -> T:
         """Await `work`. Raise `TimeoutError` once the loop has listened in vain for `REPLY_TIMEOUT_S`."""
         timer: asyncio.TimerHandle
         loop = asyncio.get_running_loop()

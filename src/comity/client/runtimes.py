@@ -14,7 +14,7 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import redis
 import redis.asyncio
@@ -24,8 +24,6 @@ from comity.client.retry import REPEAT_AFTER_S
 from comity.formats.calls import Argument, CommandError, IndeterminateError
 from comity.pooling.blocking import run_blocking
 from comity.system.elapsed import elapsed_s
-
-T = TypeVar("T")
 
 STORE_ERRORS = (redis.RedisError, CommandError)
 """What `Runtime.execute` raises: the first for a client, and the second for other stores."""
@@ -107,11 +105,11 @@ class Runtime(abc.ABC):
         """Let time pass."""
         await self.flag().wait(seconds)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the body of a synchronous method."""
         return run_blocking(work)
 
-    async def arun(self, work: Coroutine[Any, Any, T]) -> T:
+    async def arun[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the body of an asyncio method."""
         return await work
 

@@ -3,7 +3,7 @@
 import abc
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from comity.explorer.checker import (
     ANSWERED,
@@ -16,8 +16,6 @@ from comity.explorer.checker import (
     Operation,
     SafetyMonitor,
 )
-
-State = TypeVar("State")
 
 
 class Unexplorable(Exception):

@@ -7,7 +7,7 @@ observed latency, and the latency that each node reports.
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 VIRTUAL_NODES = 100
 """The points per node on the hash ring. With this many, the nodes' shares differ by about a tenth."""
@@ -40,13 +40,10 @@ class Candidate(Protocol):
         """The latency that the node reports over all its clients; 0 if it has not reported."""
 
 
-Node = TypeVar("Node", bound=Candidate)
-
-
 class Balancer(Protocol):
     """A strategy for choosing the node that gets a request."""
 
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
+    def choose[Node: Candidate](self, nodes: Sequence[Node], key: bytes) -> Node:
         """Return one of `nodes`, which is not empty. `key` is the request's key, or b"" if it has none."""
 
 
@@ -56,7 +53,7 @@ class RoundRobin:
     def __init__(self, draw: RandomSource, first: int | None = None) -> None:
         self._next = int(1000 * draw()) if first is None else first - 1
 
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
+    def choose[Node: Candidate](self, nodes: Sequence[Node], key: bytes) -> Node:
         self._next += 1
         return nodes[self._next % len(nodes)]
 
@@ -67,7 +64,7 @@ class LeastConnections:
     def __init__(self, draw: RandomSource) -> None:
         self._random = draw
 
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
+    def choose[Node: Candidate](self, nodes: Sequence[Node], key: bytes) -> Node:
         min_in_flight = min(node.in_flight for node in nodes)
         idle = [node for node in nodes if node.in_flight == min_in_flight]
         return idle[int(self._random() * len(idle))]
@@ -83,7 +80,7 @@ class TwoChoices:
     def __init__(self, draw: RandomSource) -> None:
         self._random = draw
 
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
+    def choose[Node: Candidate](self, nodes: Sequence[Node], key: bytes) -> Node:
         one, other = pick_two(nodes, self._random)
         return other if self.load(other) < self.load(one) else one
 
@@ -118,7 +115,7 @@ class ConsistentHashing:
         self._names: tuple[str, ...] = ()
         self._ring: list[tuple[int, int]] = []
 
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
+    def choose[Node: Candidate](self, nodes: Sequence[Node], key: bytes) -> Node:
         """Return the first node after the key on the ring that is below the load bound."""
         names = tuple(node.name for node in nodes)
         if names != self._names:

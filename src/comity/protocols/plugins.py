@@ -13,15 +13,13 @@ from hashlib import blake2b
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from comity.protocols import load
 from comity.replica import KeyedProtocol, Protocol
 
 GROUP = "comity.protocols"
 """The entry point group of protocol plugins. Each entry point names a module."""
-
-Declared = TypeVar("Declared")
 
 
 class UnusableProtocol(Exception):
@@ -35,7 +33,7 @@ class Plugin(NamedTuple):
     module: ModuleType
     protocol: Protocol | KeyedProtocol
 
-    def declared(self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
+    def declared[Declared](self, name: str, kind: type[Declared], file: str) -> tuple[Declared, ...]:
         """Return the tuple of `kind` objects that the plugin defines as `name`, or () if it has none.
 
         It is looked up in the plugin's module, and then in its submodule `file`.

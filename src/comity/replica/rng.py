@@ -2,9 +2,6 @@
 
 import struct
 from hashlib import blake2b
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _WORDS = struct.Struct(">8Q")
 _WORD_VALUES = 1 << 64
@@ -58,11 +55,11 @@ class SeededRng:
         """Return True with the given probability."""
         return self.unit() < probability
 
-    def pick(self, choices: list[T] | tuple[T, ...]) -> T:
+    def pick[T](self, choices: list[T] | tuple[T, ...]) -> T:
         """Return a random element of `choices`."""
         return choices[self.below(len(choices))]
 
-    def shuffled(self, items: list[T] | tuple[T, ...]) -> list[T]:
+    def shuffled[T](self, items: list[T] | tuple[T, ...]) -> list[T]:
         """Return a shuffled copy of `items` (Fisher-Yates)."""
         result = list(items)
         for last in range(len(result) - 1, 0, -1):

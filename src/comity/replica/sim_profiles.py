@@ -5,7 +5,7 @@ tuple of `DiagramStyle`. By default a protocol gets one profile with every opera
 messages are styled by the words in their names.
 """
 
-from typing import Any, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -16,8 +16,6 @@ UPDATES: Weights = (("set", 34), ("get", 40), ("setnx", 4), ("getset", 6), ("del
 """The operation mix for registers that support read-modify-write."""
 OVERWRITES: Weights = (("set", 44), ("get", 50), ("delete", 6))
 """The operation mix for registers that support only blind writes."""
-
-Kind = TypeVar("Kind", bound="SimProfile")
 
 
 class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +68,7 @@ class SimProfile(msgspec.Struct, frozen=True, kw_only=True):
     moves: float = 0.0
     """The probability that a client switches nodes after a reply, taking its session token along."""
 
-    def but(self: Kind, name: str, **changes: Any) -> Kind:
+    def but(self, name: str, **changes: Any) -> Self:
         """Return a copy named `name`, marked `special`, with the given fields changed."""
         return msgspec.structs.replace(self, name=name, special=True, **changes)
 

@@ -14,16 +14,12 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from time import time_ns
-from typing import TypeVar, TypeVarTuple
 
 from comity.node.host import Host
 from comity.node.runtime.turn import Turn
 from comity.replica import NEVER
 from comity.server.threads import Worker
 from comity.system.elapsed import elapsed_ns
-
-Args = TypeVarTuple("Args")
-Result = TypeVar("Result")
 
 
 class HostLoop(ABC):
@@ -59,7 +55,7 @@ class HostLoop(ABC):
     def execute_turn(self, turn: Turn) -> None:
         """Perform the network and disk I/O that the node produced in one event-loop iteration."""
 
-    def step(self, handler: Callable[[*Args], None], *args: *Args) -> bool:
+    def step[*Args](self, handler: Callable[[*Args], None], *args: *Args) -> bool:
         """Pass an input event to `handler`, an entry point of `FastPath`.
 
         Return True if the node needs a turn, which the caller must start with `flush` or `flush_soon`.
@@ -117,7 +113,7 @@ class HostLoop(ABC):
         if self.turn_scheduled:
             self.flush()
 
-    def enter(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
+    def enter[*Args, Result](self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Call `handler`, a function that touches the node's state, after updating the node's clock.
 
         Return its result, or None if the node has failed. An exception from `handler` stops the node.
@@ -142,7 +138,7 @@ class HostLoop(ABC):
         task.add_done_callback(on_done)
         return task
 
-    def deliver(self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
+    def deliver[*Args, Result](self, handler: Callable[[*Args], Result], *args: *Args) -> Result | None:
         """Pass an input event to the node: call `handler` as `enter` does, and then schedule the node to
         process the resulting work, or update its timer.
         """

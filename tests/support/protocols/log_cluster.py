@@ -4,7 +4,7 @@ history.
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from tests.support.protocols import cluster
@@ -29,7 +29,6 @@ from comity.replica import (
 )
 
 CHUNK_COMMANDS = 4
-C = TypeVar("C", bound=Core)
 
 
 class State(msgspec.Struct):
@@ -132,7 +131,7 @@ class Store:
         return last.index
 
 
-class Cluster(cluster.Cluster[C]):
+class Cluster[C: Core](cluster.Cluster[C]):
     """A log-replicated group whose views the test supplies.
 
     With `drift`, clock rates differ as much as the options allow. The cluster asserts that no two nodes apply

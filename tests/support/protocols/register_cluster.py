@@ -1,7 +1,7 @@
 """A test cluster for leaderless protocols, which replicate each key separately."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from sortedcontainers import SortedDict
 from tests.support.protocols import cluster
@@ -9,8 +9,6 @@ from tests.support.protocols.cluster import SECOND, Node
 from xxhash import xxh3_64_intdigest
 
 from comity.replica import CoreContext, Effects, KeyedCore, KeyOperation, Outcome, Refused, Unknown
-
-C = TypeVar("C", bound=KeyedCore)
 
 
 class MemoryCells:
@@ -76,7 +74,7 @@ class MemoryCells:
         return MemoryCells(self.durable)
 
 
-class Cluster(cluster.Cluster[C]):
+class Cluster[C: KeyedCore](cluster.Cluster[C]):
     """One leaderless replication group."""
 
     semantics: ClassVar[Any]

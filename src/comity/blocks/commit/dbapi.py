@@ -5,7 +5,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.blocks.commit import postgresql
 from comity.pooling.transactions import IDLE, IN_TRANSACTION, driver_connection, libpq_status
@@ -16,8 +16,6 @@ _FORMAT_ID = 0x636F6D69
 _METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
 BUSY = "the connection is in another transaction; commit it or roll it back first"
 ENDED = "a statement failed, or the transaction or its connection has ended"
-
-T = TypeVar("T")
 
 
 def kind_of(value: object) -> str:
@@ -222,7 +220,7 @@ class ReconnectingParticipant:
     def in_doubt(self) -> list[str]:
         return self._retry_if_lost(DriverParticipant.in_doubt)
 
-    def _retry_if_lost(self, step: Callable[..., T], *arguments: str) -> T:
+    def _retry_if_lost[T](self, step: Callable[..., T], *arguments: str) -> T:
         self._leave_parent()
         with self._mutex:
             try:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import hiredis
 
@@ -31,8 +31,6 @@ from comity.pooling.blocking import run_blocking
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.workloads.connection import RespConnection
 from comity.units import MILLISECOND_NS, SECOND_NS
-
-T = TypeVar("T")
 
 _IS_BLOCKING = ContextVar("comity_is_blocking", default=False)
 """Whether the running coroutine is the body of a synchronous method, on a thread of a program."""
@@ -273,7 +271,7 @@ class SimulatedRuntime(Runtime):
         else:
             asyncio.create_task(work).add_done_callback(report)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         if (life := self.life) is not None:
             if _loop_of(life).threads.current is None:
                 work.close()
@@ -289,7 +287,7 @@ class SimulatedRuntime(Runtime):
         result: T = task.result()
         return result
 
-    async def arun(self, work: Coroutine[Any, Any, T]) -> T:
+    async def arun[T](self, work: Coroutine[Any, Any, T]) -> T:
         if self.life is not None:
             return await work
         task = _Task(self, work, is_awaited=True)

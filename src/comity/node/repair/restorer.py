@@ -12,7 +12,6 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from comity.keyspaces.catalogue import EMPTY, Catalogue, CatalogueDecoder
 from comity.node.control.metadata_group import MetadataGroup
@@ -53,8 +52,7 @@ RETRY_NS = 10_000 * MILLISECOND_NS
 CATALOGUE_INTERVAL_NS = 5000 * MILLISECOND_NS
 """How often a stopped node that cannot get a group reads a peer's catalogue."""
 
-Result = TypeVar("Result")
-Steps = Generator[None, None, Result]
+type Steps[Result] = Generator[None, None, Result]
 """A procedure that yields whenever it waits. It is resumed after every event that may end the wait."""
 
 
@@ -191,7 +189,7 @@ class Restorer:
         """Report that the repair is stuck, and let other nodes take their turns."""
         self.waiting, self.wants_turn, self.has_turn = reason, False, False
 
-    def _job(self, work: Callable[[], Result]) -> Steps[Result]:
+    def _job[Result](self, work: Callable[[], Result]) -> Steps[Result]:
         """Run `work` as a storage job, and return its result or raise its error."""
         results: list[Result] = []
         errors: list[Exception] = []

@@ -1,7 +1,6 @@
 """Tracking of which writes to a replica's key-value storage (`Cells`) are durable."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -11,8 +10,6 @@ from comity.replica.report import Report
 
 CLIENT = b"k"
 """The prefix under which client keys are stored."""
-
-T = TypeVar("T")
 
 
 class DurabilityTracker:
@@ -34,7 +31,7 @@ class DurabilityTracker:
         self.synced = 0
         """How many of the writes counted by `written` are durable. Never exceeds `written`."""
 
-    def recovered(self, key: bytes, decode: Callable[[bytes], T], missing: T) -> T:
+    def recovered[T](self, key: bytes, decode: Callable[[bytes], T], missing: T) -> T:
         """Decode the metadata stored at `key`, or return `missing`. Raises `UnusableRecord` if malformed."""
         cell = self.cells.get(key)
         try:

@@ -2,13 +2,9 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import TypeVar, TypeVarTuple
 
 from comity.node.clients.pacing import SLICE_NS
 from comity.units import SECOND_NS
-
-Args = TypeVarTuple("Args")
-Result = TypeVar("Result")
 
 SLICE_S = SLICE_NS / SECOND_NS
 
@@ -25,7 +21,7 @@ class AdminTurns:
         """Cancel each request at its next step, which might read the storage engine after it is closed."""
         self._is_closed = True
 
-    async def run(self, step: Callable[[*Args], Result], *args: *Args) -> Result:
+    async def run[*Args, Result](self, step: Callable[[*Args], Result], *args: *Args) -> Result:
         """Call `step` when it is its turn, and return its result."""
         loop = asyncio.get_running_loop()
         async with self._lock:
@@ -38,7 +34,7 @@ class AdminTurns:
             finally:
                 self._next_s = loop.time() + min(SLICE_S, loop.time() - began_s)
 
-    async def collect(self, items: Iterator[Result]) -> list[Result]:
+    async def collect[Result](self, items: Iterator[Result]) -> list[Result]:
         """Return all items, of which each turn produces as many as fit into a slice."""
         loop = asyncio.get_running_loop()
         found: list[Result] = []

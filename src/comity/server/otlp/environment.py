@@ -8,7 +8,6 @@ import re
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 from urllib.parse import unquote, urlsplit
 
 from comity.security.redaction import is_valid_url
@@ -22,8 +21,6 @@ OTHER_SIGNALS = re.compile("OTEL_(EXPORTER_OTLP_)?(METRICS?|LOGS|LOGRECORD|BLRP)
 _HEADER_NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _HEADER_VALUE = re.compile(r"[\t -~]*")
 _OWN_HEADERS = ("content-type", "content-encoding", "content-length", "transfer-encoding")
-
-T = TypeVar("T")
 
 
 class Environment:
@@ -82,7 +79,7 @@ class Environment:
             return self._own
         return replace(self._any, url=traces_url(setting))
 
-    def _read(self, name: str, parse: Callable[[str], T]) -> T | None:
+    def _read[T](self, name: str, parse: Callable[[str], T]) -> T | None:
         if (text := self._unread.pop(name, None)) is None:
             return None
         try:
@@ -91,7 +88,7 @@ class Environment:
             self.ignored[name] = str(error)
             return None
 
-    def _option(self, name: str, parse: Callable[[str], T]) -> T | None:
+    def _option[T](self, name: str, parse: Callable[[str], T]) -> T | None:
         """Read an option of the exporter. Its form for traces takes precedence."""
         general = self._read(name, parse)
         specific = self._read(name.replace("_OTLP_", "_OTLP_TRACES_"), parse)

@@ -10,7 +10,6 @@ and it becomes stale only when the engine changes: see `RecordReader.forget`.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
-from typing import TypeVar
 
 from comity.store.engines import EngineReader, EngineView
 from comity.store.engines.disk_speed import NS_PER_RECORD, SLOW_READ_NS, DiskSpeed
@@ -18,8 +17,6 @@ from comity.store.engines.key_slices import KeySlice
 from comity.store.engines.steps import RecordOrGap, scan_in_steps, without_gaps
 from comity.store.errors import Uncached
 from comity.units import MILLISECOND_NS
-
-_Item = TypeVar("_Item", bound=RecordOrGap)
 
 MAX_SLICE_RECORDS = 64
 """The most records that the loop reads without looking at the clock."""
@@ -137,7 +134,7 @@ class RecordReader:
         """Like `scan`, for a long range that is read once. It reads some records ahead."""
         return self.in_slices(without_gaps(scan_in_steps(engine, start, end, fills_cache=False), on_gap))
 
-    def in_slices(self, records: Iterator[_Item]) -> Iterator[list[_Item]]:
+    def in_slices[Item: RecordOrGap](self, records: Iterator[Item]) -> Iterator[list[Item]]:
         """Read a scan ahead in slices, and account for its waits."""
         speed, count = self.speed, 1
         began_ns = speed.clock_ns()

@@ -13,7 +13,6 @@ that a thousand requests to one keyspace do not make sequence 1 look like an old
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import chain
-from typing import TypeVar
 from zlib import crc32
 
 import msgspec
@@ -45,7 +44,6 @@ TRANSACTION_MARK = b"T"
 Several groups may each hold some of them. Since format 14.
 """
 
-_Key = TypeVar("_Key")
 _encode = msgspec.msgpack.Encoder().encode
 _decode_by_position = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
@@ -214,7 +212,9 @@ class Receipts:
         self._drop_replies_of(self.inherited_receipts, max_bytes, spared)
         self._drop_replies_of(self.own_receipts, max_bytes, spared)
 
-    def _drop_replies_of(self, receipts: dict[_Key, Receipt], max_bytes: int, spared: Receipt | None) -> None:
+    def _drop_replies_of[Key](
+        self, receipts: dict[Key, Receipt], max_bytes: int, spared: Receipt | None
+    ) -> None:
         for key, receipt in receipts.items():
             if self.reply_bytes <= max_bytes:
                 return

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from comity.blocks.programs.core.substitutes import Substitutes
@@ -13,7 +13,6 @@ from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.process.lives import Life
 from comity.blocks.programs.threads.strands import Strand
 
-T = TypeVar("T")
 Holder = Strand | Life
 """A life stands for its coroutines, which run on the loop's thread."""
 
@@ -66,7 +65,7 @@ class FileLocks:
         self._substitutes, self._threads.holds_file_lock = substitutes, self.are_held_by_caller
         substitutes.callback(self._transactions.clear)
 
-    def watch(self, connection: sqlite3.Connection, run: Callable[[], T]) -> T:
+    def watch[T](self, connection: sqlite3.Connection, run: Callable[[], T]) -> T:
         """Run a call of a connection, and note the locks that it may have taken."""
         life, changes = self._loop.life, connection.total_changes
         holder, was_open = self._threads.current or life, connection.in_transaction

@@ -11,14 +11,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.blocks.programs.blocking.file_locks import FileLocks, ask, can_lock, holds_lock
 from comity.blocks.programs.core.preemption import Call
 from comity.blocks.programs.core.substitutes import Substitutes
 from comity.blocks.programs.loop import Loop
 
-T = TypeVar("T")
 User = sqlite3.Connection | sqlite3.Cursor
 
 LONGEST_SLEEP_MS = 100
@@ -82,14 +81,14 @@ class Transactions:
                 substitutes.replace(kind, name, partial(self._enter, method))
         self._locks.install(substitutes)
 
-    def _enter(self, method: Callable[..., T], real: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def _enter[T](self, method: Callable[..., T], real: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         if kwargs or (threading.get_ident(), id(_connection_of(args[0]))) in self._inside:
             return real(*args, **kwargs)
         return method(real, *args)
 
     # -- the methods
 
-    def _execute(self, real: Callable[..., T], user: User, sql: str, /, *parameters: Any) -> T:
+    def _execute[T](self, real: Callable[..., T], user: User, sql: str, /, *parameters: Any) -> T:
         connection, run = _connection_of(user), partial(real, user, sql, *parameters)
         if not isinstance(sql, str) or _SETS_TIMEOUT.search(sql):
             return run()
@@ -99,7 +98,7 @@ class Transactions:
             run = partial(self._run_returning, connection, run)
         return self._call(connection, Call.QUERY if _QUERY.match(sql) else Call.STATEMENT, run)
 
-    def _run_returning(self, connection: sqlite3.Connection, run: Callable[[], T]) -> T:
+    def _run_returning[T](self, connection: sqlite3.Connection, run: Callable[[], T]) -> T:
         """Without a transaction, it commits when its last row is fetched. That is too late to wait."""
         is_automatic = connection.isolation_level is None or not _is_legacy(connection)
         if is_automatic and not connection.in_transaction:
@@ -107,7 +106,7 @@ class Transactions:
             ask(connection, "ROLLBACK")
         return run()
 
-    def _execute_many(self, real: Callable[..., T], user: User, sql: str, rows: Iterable[Any], /) -> T:
+    def _execute_many[T](self, real: Callable[..., T], user: User, sql: str, rows: Iterable[Any], /) -> T:
         rest, current = iter(rows), list[Any]()
 
         def feed() -> Iterator[Any]:
@@ -117,7 +116,7 @@ class Transactions:
 
         return self._call(_connection_of(user), Call.STATEMENT, lambda: real(user, sql, feed()))
 
-    def _execute_script(self, real: Callable[..., T], user: User, script: str, /) -> T:
+    def _execute_script[T](self, real: Callable[..., T], user: User, script: str, /) -> T:
         """Run its statements one by one, because those before a busy one must not be repeated."""
         if not isinstance(script, str) or "\0" in script:
             return real(user, script)  # It raises the usual error.
@@ -137,7 +136,7 @@ class Transactions:
     def _commit(self, real: Callable[..., None], connection: sqlite3.Connection, /) -> None:
         self._call(connection, Call.COMMIT, partial(real, connection))
 
-    def _leave(self, real: Callable[..., T], connection: sqlite3.Connection, /, *error: Any) -> T:
+    def _leave[T](self, real: Callable[..., T], connection: sqlite3.Connection, /, *error: Any) -> T:
         if error == (None, None, None):
             try:  # The real method would roll back at the first busy commit.
                 sqlite3.Connection.commit(connection)
@@ -148,7 +147,7 @@ class Transactions:
 
     # -- waiting
 
-    def _call(self, connection: sqlite3.Connection, call: Call, run: Callable[[], T]) -> T:
+    def _call[T](self, connection: sqlite3.Connection, call: Call, run: Callable[[], T]) -> T:
         if call is not Call.COMMIT or connection.in_transaction:
             self._threads.give_way(call)
         slept_ms = 0

@@ -2,14 +2,12 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.blocks.programs.loop import Loop
 from comity.blocks.programs.net.descriptors import STALE_NUMBER, Descriptor, Descriptors
 from comity.blocks.programs.net.polling import number_of
 from comity.blocks.programs.net.sockets import RouteProbe, Socket
-
-T = TypeVar("T")
 
 NO_REAL_SOCKETS = "create a TCP socket during the run"
 
@@ -93,7 +91,7 @@ class SocketLoop(Loop):
             finally:
                 descriptor.watchers.pop(changed, None)
 
-    async def _read(self, name: str, sock: object, call: Callable[[], T]) -> T:
+    async def _read[T](self, name: str, sock: object, call: Callable[[], T]) -> T:
         descriptor = self._descriptor_of(name, sock)
         await self._until(descriptor, descriptor.is_readable)
         return call()

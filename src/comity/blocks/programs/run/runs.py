@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.blocks.programs.blocking.thread_calls import replace_threads
 from comity.blocks.programs.children.families import Family
@@ -37,8 +37,6 @@ from comity.blocks.programs.stdlib.signal_calls import replace_signals
 from comity.blocks.programs.threads.kept_threads import KEPT_THREADS
 from comity.simulator.runtime.cluster import Cluster
 from comity.units import MICROSECOND_NS, SECOND_NS
-
-T = TypeVar("T")
 
 MAX_LAG_NS = 200 * MICROSECOND_NS
 CLEANUP_NS = 60 * SECOND_NS
@@ -120,7 +118,7 @@ class Run:
         process = self.processes[name] = SimulatedProcess(self, machines[name], work, restarts)
         return process
 
-    def complete(self, program: Coroutine[Any, Any, T], timeout_ns: int) -> T:
+    def complete[T](self, program: Coroutine[Any, Any, T], timeout_ns: int) -> T:
         """Run the program, and return its result or raise the first failure."""
         if not _one_at_a_time.acquire(blocking=False):
             program.close()
@@ -180,7 +178,7 @@ class Run:
             random.setstate(state)
             self.loop.shared_state.note_imports()
 
-    def _drive(self, program: Coroutine[Any, Any, T], main: Life, timeout_ns: int) -> asyncio.Task[T]:
+    def _drive[T](self, program: Coroutine[Any, Any, T], main: Life, timeout_ns: int) -> asyncio.Task[T]:
         loop = self.loop
         try:
             task: asyncio.Task[T] = loop.create_task(program, name=MAIN, context=main.new_context())

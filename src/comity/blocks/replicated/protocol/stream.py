@@ -5,7 +5,7 @@ A generator yields a command, and is sent the reply or thrown a `CommandError`.
 
 import logging
 from collections.abc import Generator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from comity.blocks._durable_keys import UnsuitableKeyspaceError, check_keyspace
 from comity.blocks.replicated.calls import CopyStoppedError
@@ -13,8 +13,6 @@ from comity.blocks.replicated.protocol import entries
 from comity.blocks.replicated.protocol.entries import Entry, Leave, Snapshot, State
 from comity.client.errors import TRANSIENT_ERRORS
 from comity.formats.calls import Command, CommandError, IndeterminateError
-
-T = TypeVar("T")
 
 PAGE_ENTRIES = 256
 LINEARIZABLE = ("COMITY.AT", "linearizable")
@@ -53,7 +51,7 @@ class Pause(NamedTuple):
     """A driver that polls on behalf of the copy may extend the pause to this."""
 
 
-Steps = Generator[Command | Pause, Any, T]
+type Steps[T] = Generator[Command | Pause, Any, T]
 
 
 def is_transient(error: CommandError) -> bool:

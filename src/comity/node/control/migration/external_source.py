@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 
@@ -45,8 +44,6 @@ from comity.store.commands.migration import decode_give_reply
 from comity.store.leaderless.registers import client_data
 from comity.store.sessions.client_sessions import ClientRecord
 from comity.units import MILLISECOND_NS, SECOND_NS
-
-Result = TypeVar("Result")
 
 RETRY_NS = 100 * MILLISECOND_NS
 ERASE_RETRY_NS = 60 * SECOND_NS
@@ -117,7 +114,7 @@ class ExternalSource(MigrationSource):
                 partial(self._on_page, area),
             )
 
-    def _call(self, call: Callable[[Engine], Result], on_result: Callable[[Result], None]) -> None:
+    def _call[Result](self, call: Callable[[Engine], Result], on_result: Callable[[Result], None]) -> None:
         def done(result: Result) -> None:
             self._next_call_ns = 0
             self.group.core.report_read("")

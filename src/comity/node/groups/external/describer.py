@@ -6,7 +6,6 @@ still call themselves a copy, or that claim an earlier format.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +21,6 @@ from comity.protocols.engine.contract import (
     Unavailable,
     is_attachable,
 )
-
-Result = TypeVar("Result")
 
 
 @dataclass(eq=False)
@@ -53,7 +50,7 @@ class Describer:
         if self._wanted is not None and self._wanted.state == COPYING:
             self._wanted = msgspec.structs.replace(self._wanted, state=LIVE)
 
-    def call(
+    def call[Result](
         self,
         call: Callable[[Engine], Result],
         done: Callable[[Result], None],

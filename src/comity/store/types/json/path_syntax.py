@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.errors import CommandError, LimitError
@@ -39,8 +38,6 @@ _FUNCTION = re.compile(rb"([a-z][a-z0-9_]*)\(")
 _RELATION = re.compile(rb"[=!<>]=|[<>]|=~")
 _NO_PATTERNS = b"regular expressions (=~, match and search) are not supported"
 """A script can store this reply, so it stays as it is for older formats."""
-
-T = TypeVar("T")
 
 
 def _as_in_json(match: re.Match[bytes]) -> bytes:
@@ -82,7 +79,7 @@ class _Parser:
         if not self.accept(token):
             raise self.error(b"expected '%b'" % token)
 
-    def nested(self, read: Callable[[], T]) -> T:
+    def nested[T](self, read: Callable[[], T]) -> T:
         if self.nesting == MAX_NESTING:
             error = self.error(b"more than %d levels of nesting" % MAX_NESTING)
             raise LimitError(error.text, WITH_ABORTING_LIMITS)
