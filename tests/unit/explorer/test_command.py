@@ -65,6 +65,14 @@ def test_paxos_roles_hold_with_duplicates_restarts_and_rejections() -> None:
     assert explore(model, Bounds(operations=2, crashes=1, duplicates=1)).verdict == "held"
 
 
+def test_model_may_name_a_type_that_is_imported_only_for_type_checkers() -> None:
+    class Annotated(Synod):
+        def latest(self, votes: OnlyForTypeCheckers) -> Any:  # noqa: F821
+            return super().latest(votes)
+
+    assert explore(Annotated(), Bounds(operations=1, crashes=0)).verdict == "held"
+
+
 @pytest.mark.slow
 def test_each_reduction_lowers_state_count(run: Run) -> None:
     ways = ("", "--no-symmetry", "--no-symmetry --no-reduction")

@@ -5,6 +5,7 @@ Between steps the roles are frozen with all their attributes, and a crash keeps 
 """
 
 import inspect
+from annotationlib import Format
 from typing import Any, NamedTuple
 
 import msgspec
@@ -138,7 +139,7 @@ class Synod(PlainSynod):
         """Return whether a user has replaced this method of the plain model, and not just reused its name."""
         method = getattr(self, name)
         try:
-            inspect.signature(method).bind(*range(argument_count))
+            inspect.signature(method, annotation_format=Format.FORWARDREF).bind(*range(argument_count))
         except TypeError, ValueError:
             return False
         return method.__module__ not in (__name__, PlainSynod.__module__)

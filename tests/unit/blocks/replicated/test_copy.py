@@ -41,7 +41,7 @@ class Shelf:
         self.items.append(item)
         return self.items
 
-    def add_and_fail(self, item):
+    def add_and_fail(self, item: OnlyForTypeCheckers):  # noqa: F821
         self.items.append(item)
         raise KeyError(self.items)
 

@@ -23,6 +23,9 @@ KINDS = {
     "frozen struct": declared("class Order(msgspec.Struct, frozen=True):"),
     "plain": (f"class Order:\n{OLD_INIT}", f"class Order:\n{NEW_INIT}"),
     "impure": (f"class Order:\n{OLD_INIT}", f"class Order:\n{NEW_INIT}  time.time()\n"),
+    "undefined annotations": tuple(
+        f"class Order:\n{each.replace('id=0', 'id: Missing = 0')}" for each in (OLD_INIT, NEW_INIT)
+    ),
     "plain slots": (
         f"class Order:\n __slots__ = 'id'\n{OLD_INIT}",
         f"class Order:\n __slots__ = 'id', 'note'\n{NEW_INIT}",

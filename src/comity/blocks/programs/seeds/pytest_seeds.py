@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import sys
+from annotationlib import Format
 from asyncio import CancelledError
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -50,7 +51,7 @@ class SimulatedItem:
         if (marker and marker.args) or self._options.keys() != _DEFAULTS.keys():
             keywords = "seeds, nodes, timeout_s and fork"
             pytest.fail(f"the marker {FIXTURE} takes the keywords {keywords}", pytrace=False)
-        parameters = inspect.signature(item.obj).parameters
+        parameters = inspect.signature(item.obj, annotation_format=Format.FORWARDREF).parameters
         if FIXTURE not in parameters:
             pytest.fail(f"the test itself must take the argument {FIXTURE}", pytrace=False)
         if inspect.isasyncgenfunction(item.obj):

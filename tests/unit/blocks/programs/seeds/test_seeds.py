@@ -84,3 +84,16 @@ def test_pytest_shows_the_output_of_the_failing_seed_alone(pytester):
 @pytest.mark.parametrize("options", [["--comity-faults=1"], ["--comity-seed=1", "--comity-faults=x"]])
 def test_faults_without_a_seed_or_with_wrong_labels_are_a_usage_error(pytester, options):
     assert pytester.runpytest_inprocess(*OPTIONS, *options).ret == pytest.ExitCode.USAGE_ERROR
+
+
+def test_test_may_name_a_type_that_is_imported_only_for_type_checkers(pytester):
+    pytester.makepyfile(
+        """
+        import pytest
+
+        @pytest.mark.comity_simulation(seeds=1, nodes=1, fork=False)
+        async def test_annotated(comity_simulation: SimulatedCluster):
+            pass
+        """
+    )
+    pytester.runpytest_inprocess(*OPTIONS).assert_outcomes(passed=1)
