@@ -28,7 +28,7 @@ NO_ARGUMENTS = "()"
 
 _CALL_FLAGS = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS | inspect.CO_GENERATOR | inspect.CO_COROUTINE
 _LOOKUPS = frozenset({"getattr", "hasattr", "setattr", "attrgetter", "methodcaller", "__getattribute__"})
-_AFTER_LITERAL = frozenset({"PRECALL", "CALL", "LOAD_CONST", "LOAD_SMALL_INT", "BUILD_LIST", "BUILD_MAP"})
+_AFTER_LITERAL = frozenset({"CALL", "LOAD_CONST", "LOAD_SMALL_INT", "BUILD_LIST", "BUILD_MAP"})
 
 
 def of_class(kind: type, name: str) -> Any:
@@ -158,7 +158,7 @@ def _listing(code: CodeType, summary: Bytecode) -> str:
             if step.argval in _LOOKUPS:
                 summary.attributes.append(_looked_up(steps[index + 1 : index + 4]))
     summary.variables.update(code.co_varnames, code.co_cellvars)
-    _note_paths([step for step in steps if step.opname not in {"PRECALL", "PUSH_NULL"}], summary)
+    _note_paths([step for step in steps if step.opname != "PUSH_NULL"], summary)
     return repr(parts)
 
 
@@ -175,7 +175,7 @@ def _note_paths(steps: list[dis.Instruction], summary: Bytecode) -> None:
             summary.aliases[names[0]] = [module, before.argval]
         if step.opname in {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"} or "LOAD_FAST" in step.opname:
             summary.paths.append(path := [names[-1]])
-        elif step.opname in {"LOAD_ATTR", "LOAD_METHOD"}:
+        elif step.opname == "LOAD_ATTR":
             path.append(step.argval)
         else:
             if step.opname == "CALL" and not step.arg:

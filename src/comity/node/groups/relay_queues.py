@@ -32,7 +32,7 @@ RELAYS_KEY = -2
 """The key in `NodeContext.dirty_groups` that asks for a call of `RelayQueues.run`."""
 
 
-Sender = Callable[["RelayQueue"], bool]
+type Sender = Callable[[RelayQueue], bool]
 """Sends a proxy's waiting commands, and returns whether some have left outside a batched read."""
 
 

@@ -87,7 +87,7 @@ PROBE_PATHS = frozenset({"/health", "/metrics"})
 """Paths that are served under any Host header, because load balancers and Prometheus send their own."""
 
 
-RouteHandler = Callable[["AdminPort", Request, Permissions], Awaitable[Response]]
+type RouteHandler = Callable[[AdminPort, Request, Permissions], Awaitable[Response]]
 READ_METHODS, WRITE_METHODS = ("GET", "HEAD"), ("POST",)
 
 

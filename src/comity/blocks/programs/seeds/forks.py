@@ -28,8 +28,7 @@ _PR_SET_PDEATHSIG = 1
 def can_fork() -> bool:
     """Only Linux forks safely, and a debugger keeps the seeds in its own process."""
     tracer = type(getattr(sys.gettrace(), "__self__", None)).__name__
-    monitoring = getattr(sys, "monitoring", None)
-    is_monitored = monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None
+    is_monitored = sys.monitoring.get_tool(sys.monitoring.DEBUGGER_ID) is not None
     is_debugged = is_monitored or "pydevd" in sys.modules or tracer.endswith(("Pdb", "PdbWrapper"))
     return sys.platform == "linux" and not is_debugged
 

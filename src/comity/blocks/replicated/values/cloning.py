@@ -24,7 +24,7 @@ _SHARED = SCALARS.union(ATOMS) - {datetime.datetime, datetime.time, ZoneInfo}
 _are_shared = _SHARED.issuperset
 _new, _set_attribute = object.__new__, object.__setattr__
 
-_Rule = Callable[["_Cloner", Any], Any]
+type _Rule = Callable[[_Cloner, Any], Any]
 
 
 def clone(registry: Registry, value: object) -> tuple[Any, Collection[Any]]:
