@@ -1,5 +1,7 @@
 """A node runs in a process from which the calls that macOS lacks were removed."""
 
+import json
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -51,6 +53,7 @@ def test_node_acknowledges_a_write_after_a_full_sync_and_keeps_it(tmp_path: Path
             assert client.set("key", "value")
             assert log.read_text().count(".wal\n") > before
             assert client.info("everything")["used_memory_rss"] > 0
+            assert json.loads(client.execute_command("COMITY.STATUS"))["python"] == platform.python_version()
         assert (node.admin_get("/metrics", 10) or (0,))[0] == 200
         doctor = [sys.executable, "-c", LIKE_MACOS, "doctor", "--data", str(node.data)]
         url = f"redis://{node.endpoint.redis_address}"

@@ -22,6 +22,7 @@ from comity.ops.follow.standby import Standby
 
 CONDITIONAL = {
     "master_key",
+    "python",
     "standby_shortfall",
     "upgrade",
     "other_processes",

@@ -13,7 +13,7 @@ from comity.cli.errors import fail
 from comity.cli.options import AsJson, Config, Url
 from comity.node.runtime.config import NodeLimits
 from comity.ops.cluster_lookup import DEFAULT_DATA_DIR, DEFAULT_NODES
-from comity.ops.doctor import cluster, layout, machine
+from comity.ops.doctor import cluster, layout, machine, python
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, query_reports
@@ -141,7 +141,7 @@ def _findings(
     settings: ServerConfig, here: list[LocalNode], url: str, own_url: str, is_for_nodes: bool
 ) -> Iterator[Finding]:
     """Run all checks. `here` are the local nodes, and `own_url` is their cluster's, used if `url`
-    is empty. This machine's limits and disk matter only if it `is_for_nodes`.
+    is empty. This machine's Python, limits and disk matter only if it `is_for_nodes`.
     """
     data = Path(settings.data)
     processes = {each.configured_id: lock_holder(str(each.directory)) for each in here}
@@ -168,6 +168,7 @@ def _findings(
     if is_for_nodes:
         checks += [
             ("limits", machine.check_limits(max(processes.values(), default=0), clients)),
+            ("python", python.check_own_python()),
             ("data", _check_expected_node(settings)),
             ("disk", machine.check_disk(data)),
             ("leftovers", machine.check_log_sizes(data)),

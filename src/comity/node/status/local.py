@@ -163,6 +163,7 @@ class LocalStatus:
             open_access=self.is_open(),
             outdated_users=nodes_with_outdated_users(catalogue),
             encrypted=wal.cipher is not None,
+            python=config.python or None,
             master_key=config.master_key_place or None,
             needs_join_token=catalogue.acl_enforced,
             gateways=self.reconciler.metadata.gateways,

@@ -12,6 +12,7 @@ from comity.ops import admin_http
 from comity.ops.backup_place import find_weakness
 from comity.ops.doctor.encryption import check_master_keys
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
+from comity.ops.doctor.python import check_python_of_nodes
 from comity.ops.login import current
 from comity.ops.node_status import NodeStatus
 from comity.ops.scrub import ClusterIntegrity, describe_repair
@@ -48,7 +49,9 @@ def check_verdict(reports: Sequence[Report]) -> Iterator[Finding]:
     ends_ms = [end for each in reports for end in each.clock_ms or ()]
     if ends_ms and "clocks" not in topics:
         yield Finding(FINE, "clocks", f"node clocks agree within {max(ends_ms) - min(ends_ms):.0f} ms")
-    yield from check_master_keys({each.node: decode_status(each.status) for each in reports if each.status})
+    statuses = {each.node: decode_status(each.status) for each in reports if each.status}
+    yield from check_master_keys(statuses)
+    yield from check_python_of_nodes(statuses)
 
 
 def check_alerts(reports: Sequence[Report]) -> Iterator[Finding]:
