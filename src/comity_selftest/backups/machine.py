@@ -4,7 +4,6 @@ import errno
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from comity.backup.runtime import Files, Runtime
 from comity.backup.transfer_pool import fulfil
@@ -13,9 +12,6 @@ from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.process import WALL_START_MS
 from comity.simulator.runtime.threads import Event, Lock, Threads
 from comity.units import MILLISECOND_NS, SECOND_NS
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Machine(Files):
@@ -64,7 +60,7 @@ class Machine(Files):
 class InlinePool(Executor):
     """Runs each task at once, on the caller's thread."""
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         fulfil(future, lambda: fn(*args, **kwargs))
         return future

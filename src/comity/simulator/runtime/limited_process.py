@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from heapq import heapreplace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
@@ -22,8 +22,6 @@ from comity.store.engines import Engine
 from comity.store.machine.state_machine import ReadStop
 from comity.store.payloads.batches import Answer
 from comity.units import MICROSECOND_NS
-
-Result = TypeVar("Result")
 
 THREADS = 32
 """The number of tasks whose reads overlap."""
@@ -61,7 +59,7 @@ class LimitedProcess(Process):
     def _charge(self, cost_us: int) -> None:
         self._spent_ns += cost_us * MICROSECOND_NS
 
-    def _measure(self, work: Callable[[], Result]) -> tuple[Result, int]:
+    def _measure[Result](self, work: Callable[[], Result]) -> tuple[Result, int]:
         """Run `work`, and return its result and its cost in nanoseconds, which the caller does not pay."""
         outer_ns, self._spent_ns = self._spent_ns, 0
         try:

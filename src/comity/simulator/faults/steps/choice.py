@@ -3,14 +3,11 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from comity.replica import SeededRng
 from comity.simulator.faults.steps.paths import SEEN_BY_CLIENTS, covers
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault
-
-Failure = TypeVar("Failure")
 
 FAILED_STEPS = "failed-steps"
 FAILURES_IN_A_ROW = (1, 1, 1, 2, 3, 5)
@@ -48,7 +45,7 @@ class StepChoice:
         """Whether any step may fail now."""
         return bool(self.active) and not self._cluster.healed
 
-    def failure(
+    def failure[Failure](
         self, node: int, path: str, rejections: Sequence[Failure], doubts: Sequence[Failure] = ()
     ) -> Failure | None:
         """Return one of the possible failures if this step is to fail. `doubts` leave its outcome unknown."""
