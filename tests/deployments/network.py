@@ -65,8 +65,8 @@ class NodeProcess:
         network.connect_peers()
 
     async def _open(self):
-        def take_over(host, files, _log, _address, cluster_key, _tls, _audit, headroom, *_):
-            self.host, self.files, self.cluster_key, self.headroom = host, files, cluster_key, headroom
+        def take_over(*, host, files, secret, headroom, **_):
+            self.host, self.files, self.cluster_key, self.headroom = host, files, secret, headroom
             raise _Opened
 
         try:

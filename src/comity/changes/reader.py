@@ -226,13 +226,13 @@ def _parse_event(event: Any) -> Change:
     fields = event if isinstance(event, dict) else dict(zip(event[::2], event[1::2], strict=True))
     slots, bounds = fields[b"slots"], fields[b"range"]
     return Change(
-        fields[b"op"].decode(),
-        fields[b"key"],
-        fields[b"type"].decode(),
-        fields[b"expires"],
-        fields[b"value"],
-        fields[b"time"],
-        fields[b"id"].decode(),
-        slots and tuple(slots),
-        bounds and tuple(bounds),
+        op=fields[b"op"].decode(),
+        key=fields[b"key"],
+        type=fields[b"type"].decode(),
+        expires_ms=fields[b"expires"],
+        value=fields[b"value"],
+        time_ms=fields[b"time"],
+        id=fields[b"id"].decode(),
+        slots=slots and tuple(slots),
+        range=bounds and tuple(bounds),
     )

@@ -165,13 +165,13 @@ def check_run(evidence: Evidence, limits: Limits | None = None) -> RunVerdict:
     outage_ns, _ = longest_outage_ns(evidence.history)
     recovery_ns = slowest_recovery_ns(evidence.history, evidence.faults)
     return RunVerdict(
-        report,
-        account,
-        evidence.digests,
-        outage_ns,
-        recovery_ns,
-        tuple(problems),
-        levels,
-        keyspaces,
-        evidence.losses,
+        report=report,
+        account=account,
+        digests=evidence.digests,
+        outage_ns=outage_ns,
+        recovery_ns=recovery_ns,
+        problems=tuple(problems),
+        levels=levels,
+        keyspaces=keyspaces,
+        losses=evidence.losses,
     )

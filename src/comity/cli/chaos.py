@@ -326,21 +326,21 @@ class _Run(Run):
             progress.add_task("checking linearizability", total=None, status="")
             self.counts = trial.counts
             evidence = Evidence(
-                trial.history(),
-                trial.final_values,
-                digests,
-                trial.unexpected_errors(),
-                nemesis.crashes,
-                [*missed, *apart],
-                [(event.began_ns, event.healed_ns) for event in self.events],
-                levels.histories(),
-                {
+                history=trial.history(),
+                final=trial.final_values,
+                digests=digests,
+                unexpected=trial.unexpected_errors(),
+                crashes=nemesis.crashes,
+                missed=[*missed, *apart],
+                faults=[(event.began_ns, event.healed_ns) for event in self.events],
+                levels=levels.histories(),
+                keyspaces={
                     name: history
                     for each in (keyspaces, transactions)
                     if each is not None
                     for name, history in each.histories().items()
                 },
-                losses,
+                losses=losses,
             )
             return check_run(evidence)
 

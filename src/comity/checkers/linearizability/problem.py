@@ -48,7 +48,18 @@ def problem_of(data_type: DataType, operations: Sequence[Operation], bare: bool 
     needless: set[int] = set()
     if any(operation.outcome is Outcome.INFO for operation in operations):
         needless = data_type.needless(operations)
-    problem = Problem(data_type, data_type.initial(), [], [], [], [], [], [], [], len(needless))
+    problem = Problem(
+        data_type=data_type,
+        initial=data_type.initial(),
+        required=[],
+        actions=[],
+        invoked=[],
+        returned=[],
+        optional=[],
+        optional_actions=[],
+        same_effect_groups=[],
+        dropped=len(needless),
+    )
     groups: dict[Any, list[int]] = {}
     required: list[int] = []
     optional: list[int] = []

@@ -130,15 +130,15 @@ def _measure_one(contender: Contender, nodes: int, seed: int) -> Row:
         everyone.extend(times[1] for times in found if times[1] is not None)
     messages, size = traffic(contender, nodes, seed)
     return Row(
-        contender.name,
-        nodes,
-        Quantiles.of(first),
-        Quantiles.of(everyone),
-        crashes,
-        crashes - len(everyone),
-        messages,
-        size,
-        {
+        detector=contender.name,
+        nodes=nodes,
+        first=Quantiles.of(first),
+        everyone=Quantiles.of(everyone),
+        crashes=crashes,
+        missed=crashes - len(everyone),
+        messages=messages,
+        size=size,
+        wrong={
             each.name: false_positives(contender, each, nodes, amount.runs, amount.run_ns[each.name], seed)
             for each in CRASH_FREE_SCENARIOS
         },

@@ -215,18 +215,18 @@ def parse_search(
     if filters:
         condition = And((*filters, *(() if condition == EVERYTHING else (condition,))))
     search = Search(
-        condition,
-        nearest,
-        request.offset,
-        request.count,
-        b"" if request.sort_by is None else _sort_name(definition, request.sort_by, distance_names),
-        request.is_descending,
-        request.returned,
-        request.has_content and request.returned != (),
-        request.dialect,
-        request.only_keys,
-        distance_names,
-        clause,
-        tuple(filters),
+        condition=condition,
+        nearest=nearest,
+        offset=request.offset,
+        count=request.count,
+        sort_by=b"" if request.sort_by is None else _sort_name(definition, request.sort_by, distance_names),
+        is_descending=request.is_descending,
+        returned=request.returned,
+        has_content=request.has_content and request.returned != (),
+        dialect=request.dialect,
+        only_keys=request.only_keys,
+        distance_names=distance_names,
+        clause=clause,
+        filters=tuple(filters),
     )
     return with_ranking(definition, search, request.scorer, request.with_scores)

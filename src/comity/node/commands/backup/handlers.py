@@ -344,22 +344,24 @@ class BackupCommands(Commands):
         if wants_check := self._wants_check and session is not None and session is self._backup_session:
             self._wants_check = False
         return Greeting(
-            context.node,
-            context.incarnation,
-            self._backup_run_id if session is None else request.run,
-            version,
-            addresses,
-            groups,
-            tuple(reachable),
-            context.format,
-            self._waiter_count if self._waiters and session is self._backup_session else 0,
-            tuple(self.control.catalogue.directories.values()) if request.run == EXPORT_RUN else None,
-            tuple(log.number for log in self.router.log_replicas() if log.is_leader),
-            wants_check,
-            0 if context.clock_unchecked else context.wall_ms,
-            self.divergences(),
-            self.jobs.wal.cipher is not None,
-            () if groups is None else self._external_keyspaces(),
+            node=context.node,
+            incarnation=context.incarnation,
+            run=self._backup_run_id if session is None else request.run,
+            version=version,
+            addresses=addresses,
+            groups=groups,
+            heard=tuple(reachable),
+            format=context.format,
+            waiter=self._waiter_count if self._waiters and session is self._backup_session else 0,
+            directories=tuple(self.control.catalogue.directories.values())
+            if request.run == EXPORT_RUN
+            else None,
+            leads=tuple(log.number for log in self.router.log_replicas() if log.is_leader),
+            wants_check=wants_check,
+            wall_ms=0 if context.clock_unchecked else context.wall_ms,
+            divergences=self.divergences(),
+            is_encrypted=self.jobs.wal.cipher is not None,
+            external=() if groups is None else self._external_keyspaces(),
         )
 
     def _external_keyspaces(self) -> tuple[str, ...]:
