@@ -17,6 +17,7 @@ starts from a snapshot, so it never replays a membership in which it voted.
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -39,6 +40,24 @@ SILENCE_NS = SECOND_NS
 """How long a gateway must be silent before it is replaced. Two processes with one ID must not take turns."""
 
 
+class _Secrecy(NamedTuple):
+    """When either field changes, a gateway that starts empty must not replay the log so far."""
+
+    is_isolated: bool
+    readmissions: int
+    """The sum of the gateways' first start counts, which each readmission raises."""
+
+    @classmethod
+    def of(cls, catalogue: Catalogue) -> Self:
+        return cls(
+            is_isolated=not gateways.hold_data(catalogue),
+            readmissions=sum((catalogue.gateways or {}).values()),
+        )
+
+
+_NOTHING_HIDDEN = _Secrecy(is_isolated=False, readmissions=0)
+
+
 @dataclass(eq=False)
 class GatewayRoles:
     """Keeps the catalogue's gateways in step with the membership and with their data directories."""
@@ -51,20 +70,25 @@ class GatewayRoles:
     is_isolation_due: bool = False
     """Whether the leader should call `finish_isolation`."""
     _retry_ns: int = 0
-    _hidden_for: tuple[bool, int] = (False, 0)
-    """Changes with the isolation and with each readmission. Either hides the log up to that point."""
+    """The earliest time for the next proposal of `tick` or `finish_isolation`."""
+    _secrecy: _Secrecy = _NOTHING_HIDDEN
+    """The state for which the log was last hidden."""
 
     def on_catalogue_changed(self) -> None:
         """Check this node's own role, and keep the metadata group's old log entries from empty members."""
-        config, catalogue, group = self.peers.config, self.metadata.catalogue, self.peers.router.default
+        config, catalogue = self.peers.config, self.metadata.catalogue
         self.is_unrecorded = (
             config.gateway and config.joining and gateways.may_get_role(catalogue, config.node)
         )
         self._retry_ns = 0
         self.is_isolation_due = gateways.may_finish_isolation(catalogue)
-        reasons = not gateways.hold_data(catalogue), sum((catalogue.gateways or {}).values())
-        if isinstance(group.core, LoggedCore) and reasons != self._hidden_for:
-            self._hidden_for, group.core.followers.hidden_through = reasons, group.machine.applied
+        self._hide_log_for(_Secrecy.of(catalogue))
+
+    def _hide_log_for(self, secrecy: _Secrecy) -> None:
+        group = self.peers.router.default
+        if isinstance(group.core, LoggedCore) and secrecy != self._secrecy:
+            self._secrecy = secrecy
+            group.core.followers.hidden_through = group.machine.applied
 
     # -- at a gateway
 
@@ -98,6 +122,9 @@ class GatewayRoles:
 
     # -- at the leader
 
+    def _is_leading(self) -> bool:
+        return self.metadata.ready and self.metadata.is_leader
+
     def finish_isolation(self) -> None:
         """Drop the metadata group's stored replies, and then record that it has no values."""
         metadata, group = self.metadata, self.metadata.router.default
@@ -107,7 +134,7 @@ class GatewayRoles:
                 metadata.propose(replace(metadata.catalogue, isolation=gateways.ISOLATED), lambda _: None)
 
         has_events = bool(group.machine.feed.settings.epoch)
-        if metadata.ready and metadata.is_leader and not has_events and self.context.now_ns >= self._retry_ns:
+        if self._is_leading() and not has_events and self.context.now_ns >= self._retry_ns:
             self._retry_ns = self.context.now_ns + RETRY_NS
             submit_or_fail(group, [[DROP_REPLIES]], on_dropped)
 
@@ -115,17 +142,16 @@ class GatewayRoles:
         """Propose the new data directory of an authenticated gateway, which retries until it is accepted. An
         old copy of the recorded directory counts as new.
         """
-        metadata, catalogue, joined = self.metadata, self.metadata.catalogue, JOINED_PREFIX + directory
-        heard_ns = self.peers.last_contact_ns.get(node)
-        if (
-            metadata.ready
-            and metadata.is_leader
-            and (is_old_copy or directory not in ("", catalogue.directories.get(node)))
-            and catalogue.join_tokens.get(node, joined) == joined
-            and (heard_ns is None or self.context.now_ns - heard_ns >= SILENCE_NS)
-        ):
+        catalogue, joined = self.metadata.catalogue, JOINED_PREFIX + directory
+        is_new = is_old_copy or directory not in ("", catalogue.directories.get(node))
+        has_joined = catalogue.join_tokens.get(node, joined) == joined
+        if self._is_leading() and is_new and has_joined and self._is_silent(node):
             after = gateways.with_new_directory(catalogue, node, directory)
-            metadata.propose(after, partial(self._on_readmitted, node))
+            self.metadata.propose(after, partial(self._on_readmitted, node))
+
+    def _is_silent(self, node: int) -> bool:
+        heard_ns = self.peers.last_contact_ns.get(node)
+        return heard_ns is None or self.context.now_ns - heard_ns >= SILENCE_NS
 
     def _on_readmitted(self, node: int, replies: list[bytes]) -> None:
         if replies == [resp.OK]:
@@ -175,6 +201,9 @@ class GatewayRoles:
 
     def _promoted_by(self, operation: Operation) -> list[int]:
         """Return the gateways that an operation would make voters."""
-        voters = operation.voters if isinstance(operation, ReplaceMembers) else ()
-        voters = (operation.node,) if isinstance(operation, PromoteMember) else voters
-        return [node for node in self.metadata.gateways if node in voters]
+        match operation:
+            case ReplaceMembers():
+                return [node for node in self.metadata.gateways if node in operation.voters]
+            case PromoteMember() if operation.node in self.metadata.gateways:
+                return [operation.node]
+        return []
