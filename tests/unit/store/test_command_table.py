@@ -1,11 +1,11 @@
 """The command table and its users: COMMAND, the argument syntax and the generated reference."""
 
-from pathlib import Path
 
 import pytest
 import redis
 from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
+from tools.docs.command_reference import PAGE, render
 
 from comity.store.command_table import (
     TABLE,
@@ -19,7 +19,6 @@ from comity.store.command_table import (
     wrong_arity,
 )
 from comity.store.introspection.command_info import command
-from comity.store.introspection.reference import render
 from comity.store.introspection.syntax import Argument, parse
 
 REQUIRED = """
@@ -260,7 +259,6 @@ def test_unclosed_bracket_in_syntax_is_rejected(syntax: str) -> None:
 
 
 def test_the_reference_in_the_documentation_is_up_to_date(rewrite: bool) -> None:
-    page = Path(__file__).parents[3] / "docs" / "reference" / "commands.md"
     if rewrite:
-        page.write_text(render(), encoding="utf-8")
-    assert page.read_text(encoding="utf-8") == render(), "run python -m comity.store.introspection.reference"
+        PAGE.write_text(render(), encoding="utf-8")
+    assert PAGE.read_text(encoding="utf-8") == render(), "run python -m tools.docs.command_reference"

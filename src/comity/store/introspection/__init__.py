@@ -1,1 +1,1 @@
-"""Descriptions generated from the command table: COMMAND replies, ACL categories and the reference page."""
+"""Descriptions generated from the command table: COMMAND replies and ACL categories."""

@@ -1,17 +1,18 @@
-"""Generates the command reference page from the command table.
+"""Generate docs/reference/commands.md from the command table.
 
-Run as `python -m comity.store.introspection.reference > docs/reference/commands.md`.
+python -m tools.docs.command_reference
 """
 
-import sys
 import textwrap
 from collections.abc import Iterable
+from pathlib import Path
 
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.crdt.commands import merge_rule
 from comity.store.types.registry import TYPES
 
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "commands.md"
 _GROUPS = {
     **{group.name: group.title for each in TYPES for group in each.groups},
     "search": "Search",
@@ -194,4 +195,4 @@ def _wrapped(text: str) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(render())
+    PAGE.write_text(render(), encoding="utf-8")
