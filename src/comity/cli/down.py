@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +11,7 @@ import typer
 from comity.cli.errors import fail
 from comity.ops.local.data_dir import LOCK, node_directories, supervisor_pid
 from comity.server.disk.datadir import lock_holder
+from comity.system.polling import attempts
 
 TIMEOUT_S = 30.0
 """How long to wait for shutdown. `comity up` kills unresponsive nodes well before this."""
@@ -36,16 +36,13 @@ def down(
     if process := supervisor_pid(data):
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while supervisor_pid(data) == process:
-            if time.monotonic() > deadline_s:
-                fail(
-                    "down",
-                    f"the cluster did not stop within {TIMEOUT_S:g} s; `kill -9 {process}` stops it "
-                    "without losing acknowledged writes",
-                    1,
-                )
-            time.sleep(0.02)
+        if all(supervisor_pid(data) == process for _ in attempts(TIMEOUT_S, 0.02)):
+            fail(
+                "down",
+                f"the cluster did not stop within {TIMEOUT_S:g} s; `kill -9 {process}` stops it "
+                "without losing acknowledged writes",
+                1,
+            )
     typer.echo(f"stopped; the data remains in {data}" if process else f"no `comity up` is running in {data}")
     for place, directory in node_directories(data).items():
         if other := lock_holder(str(directory)):

@@ -1,6 +1,5 @@
 """`comity fix-clock`: restore key expiration after the clocks of all nodes were set too far ahead."""
 
-import time
 from typing import Annotated
 
 import typer
@@ -11,6 +10,7 @@ from comity.cli.value_options import duration_option
 from comity.observe.cluster_view import decode_cluster
 from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
+from comity.system.polling import attempts
 
 app = typer.Typer(add_completion=False)
 
@@ -48,12 +48,12 @@ def fix_clock(url: Url = "", short_ttl: ShortTtl = 3600) -> None:
         fail(COMMAND, str(error), 1)
     addresses = [each.redis for each in seen if each.status is not None]
     found: dict[str, int] = {}
-    deadline_s = time.monotonic() + TIMEOUT_S
-    while ahead := _reset_log_times(addresses, short_ttl):
+    for _ in attempts(TIMEOUT_S, POLL_S):
+        if not (ahead := _reset_log_times(addresses, short_ttl)):
+            break
         found = ahead | found
-        if time.monotonic() > deadline_s:
-            fail(COMMAND, f"still ahead: {', '.join(sorted(ahead))}; see `comity doctor`", 1)
-        time.sleep(POLL_S)
+    else:
+        fail(COMMAND, f"still ahead: {', '.join(sorted(ahead))}; see `comity doctor`", 1)
     for name, ahead_ms in sorted(found.items()):
         typer.echo(f"{name}: set back by {ahead_ms // 1000:,} s")
     if missing := [str(each.node) for each in seen if each.status is None]:

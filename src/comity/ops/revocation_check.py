@@ -2,7 +2,6 @@
 
 import socket
 import ssl
-import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,6 +12,7 @@ from comity.ops.node_status import STATUS_TIMEOUT_S, NoNodeReachableError, query
 from comity.parsing.addresses import host_in
 from comity.server import certificates, tls
 from comity.server.pki_dir import PkiDirectory
+from comity.system.polling import attempts
 
 RELOAD_WAIT_S = 3 * tls.POLL_INTERVAL_S
 _PROBE = "probe"
@@ -36,16 +36,16 @@ def require_rejected(pki: PkiDirectory, serials: Sequence[str], url: str) -> Non
     nodes = [each for each in pki.issued if each.kind == certificates.NODE]
     expelled = {each.name for each in nodes} - {each.name for each in nodes if not each.revoked}
     addresses = {each.node: each.redis for each in members if str(each.node) not in expelled}
-    probes, deadline_s = [_context(pki, each) for each in serials], time.monotonic() + RELOAD_WAIT_S
-    while problems := {
-        node: problem for node, at in addresses.items() if (problem := _problem(at, _context(pki), probes))
-    }:
-        if time.monotonic() > deadline_s:
-            raise CommandError(
-                "".join(f"node {node} {text}\n" for node, text in problems.items()) + advice, 1
-            )
+    probes = [_context(pki, each) for each in serials]
+    for _ in attempts(RELOAD_WAIT_S, tls.POLL_INTERVAL_S / 4):
+        problems = {
+            node: text for node, at in addresses.items() if (text := _problem(at, _context(pki), probes))
+        }
+        if not problems:
+            break
         addresses = {node: addresses[node] for node in problems}
-        time.sleep(tls.POLL_INTERVAL_S / 4)
+    else:
+        raise CommandError("".join(f"node {node} {text}\n" for node, text in problems.items()) + advice, 1)
 
 
 def _context(pki: PkiDirectory, serial: str = "") -> ssl.SSLContext:

@@ -13,7 +13,7 @@ import typer
 from comity.cli import backup
 from comity.node.runtime.messages.backup import Progress
 from comity.ops import backup_control
-from comity.system import calls
+from comity.system import calls, polling
 
 
 @pytest.fixture(autouse=True)
@@ -36,9 +36,7 @@ def test_stop_waits_for_the_process_or_says_that_it_may_be_running(
     progress, polls = Progress(process=f"{os.getpid() + 1} on {host}"), count()
     monkeypatch.setattr(backup, "stop_backup", lambda _: (progress, True))
     monkeypatch.setattr(backup_control, "is_running", lambda _: next(polls) < polls_until_exit)
-    monkeypatch.setattr(
-        backup_control, "time", SimpleNamespace(sleep=lambda _: None, monotonic=count().__next__)
-    )
+    monkeypatch.setattr(polling, "time", SimpleNamespace(sleep=lambda _: None, monotonic=count().__next__))
     backup.stop()
     assert ("may still be running" not in capsys.readouterr().err) == exits
     assert not exits or next(polls) > polls_until_exit

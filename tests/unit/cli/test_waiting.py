@@ -11,7 +11,8 @@ from comity.cli import member, status
 from comity.cli.main import main
 from comity.formats.versions import FLOOR
 from comity.observe.log import level_of
-from comity.ops import keyspace_status, node_status, redis_connection, settled
+from comity.ops import keyspace_status, node_status, redis_connection
+from comity.system import polling
 
 pytestmark = pytest.mark.slow
 
@@ -75,7 +76,7 @@ class Site:
         """Called once, after a command has waited for `later_s`."""
         self.later_s = self.waited_s = 0
         clock = SimpleNamespace(monotonic=lambda: self.cluster.now_ns / 1e9, sleep=self._sleep)
-        for module in (keyspace_status, member, settled, status):
+        for module in (keyspace_status, member, polling, status):
             monkeypatch.setattr(module, "time", clock)
         for module in (keyspace_status, node_status, redis_connection):
             monkeypatch.setattr(module, "connect", lambda address, *_: MemoryRedis(self, int(address[-1])))

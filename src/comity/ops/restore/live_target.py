@@ -1,6 +1,5 @@
 """The destination of a restore into a running cluster: a new named keyspace, or an empty database."""
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
@@ -36,6 +35,7 @@ from comity.ops.transfer.pins import TargetReplacedError
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetUnreachableError
 from comity.store.engines.layout import Cell
+from comity.system.polling import attempts
 
 PROGRESS_KEYS = 200
 WATCH_KEYS = 25 * PROGRESS_KEYS
@@ -213,12 +213,10 @@ def keyspace_states(url: str) -> dict[str, str]:
 
 def await_keyspace(url: str, name: str) -> bool:
     """Return whether a keyspace exists, once it is not being created or dropped. Raises `BackupError`."""
-    deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
-    while (state := keyspace_states(url).get(name)) in ("dropping", "creating", "waiting"):
-        if time.monotonic() > deadline_s:
-            raise BackupError(f"keyspace {name} is still {state}")
-        time.sleep(0.1)
-    return state is not None
+    for _ in attempts(KEYSPACE_TIMEOUT_S, 0.1):
+        if (state := keyspace_states(url).get(name)) not in ("dropping", "creating", "waiting"):
+            return state is not None
+    raise BackupError(f"keyspace {name} is still {state}")
 
 
 def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
