@@ -1,6 +1,5 @@
 """The command table and its users: COMMAND, the argument syntax and the generated reference."""
 
-
 import pytest
 import redis
 from tests.support.replies import parse_reply
