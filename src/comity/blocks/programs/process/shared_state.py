@@ -20,15 +20,16 @@ MAX_ITEMS = 200
 """Of a larger container, only the length is watched."""
 MAX_DEPTH = 3
 _CONTAINERS = (dict, list, set, deque)
-_OURS = sys.stdlib_module_names | {"comity", "__main__"}
+_OURS = sys.stdlib_module_names | {"comity", "comity_selftest", "__main__"}
 
 
 def _is_the_programs(name: str, module: object) -> bool:
     if name.partition(".")[0] in _OURS or type(module) is not ModuleType:
         return False
     path = vars(module).get("__file__") or ""
-    is_test = any(it.startswith(("test", "conftest")) or it.endswith("_test") for it in name.split("."))
-    return bool(path) and not (is_test or is_installed(path))
+    if not path or is_installed(path):
+        return False
+    return not any(it.startswith(("test", "conftest")) or it.endswith("_test") for it in name.split("."))
 
 
 def function_of(work: object) -> str:
