@@ -27,6 +27,7 @@ pytest_plugins = [
     "tests.process_logs",
     "tests.shared_clusters",
     "tests.skip_policy",
+    "tests.soak_cases",
     "tests.stalls",
 ]
 
