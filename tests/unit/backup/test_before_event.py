@@ -22,6 +22,7 @@ from comity.store.engines.memory import MemoryEngine
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "flush",
@@ -71,6 +72,7 @@ def test_replay_has_the_writes_that_were_acknowledged_while_the_flush_was_being_
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("40")
 @pytest.mark.parametrize("skew_ms", [0, 40])
 def test_replay_under_load_ends_at_one_instant_in_all_shards(skew_ms, monkeypatch):
     backup, client = backed_up("KEYSPACE CREATE :db1 SHARDS 4 REPLICAS 1", nodes=3)
@@ -213,6 +215,7 @@ def test_command_waits_for_the_first_copy_of_a_new_leaderless_keyspace(mode, com
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["gossip", "quorum", "paxos"])
 def test_leaderless_flush_that_the_backup_missed_leaves_only_its_own_keyspace_incomplete(mode):
     backup, client = backed_up(*(f"KEYSPACE CREATE :db{number} REPLICATION {mode}" for number in (1, 2)))

@@ -210,6 +210,7 @@ def live(path, seed):
         life.live()
 
 
+@pytest.mark.ci_cases("2", "3")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_restores_have_the_last_state_and_young_points_stay(tmp_path, seed):
     live(tmp_path, seed)

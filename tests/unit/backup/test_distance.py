@@ -84,6 +84,7 @@ def capture_under_writes(backup: DistantBackup, attempts: int) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("four regions", "one far member")
 @pytest.mark.parametrize(
     ("between_members", "to_backup", "pause_ms"),
     [
@@ -191,6 +192,7 @@ def test_snapshot_resumes_after_lost_replies() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_many_groups_share_round_trips(mode: str) -> None:
     created = [("KEYSPACE", "CREATE", f"k{n}", "REPLICATION", mode, "REPLICAS", 1) for n in range(32)]

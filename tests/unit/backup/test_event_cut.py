@@ -143,6 +143,7 @@ def log_atomically(logs, draw, flush=None):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(4))
 def test_cut_has_exactly_the_transactions_and_scripts_that_precede_the_flush(seed):
     draw = random.Random(seed)

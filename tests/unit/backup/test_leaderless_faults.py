@@ -95,6 +95,7 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("args", ["gossip", "quorum OPTION r 1 OPTION w 1"])
 def test_recovery_point_names_a_partitioned_replica_until_it_is_back(args):
     backup = with_keyspace(args)
@@ -159,6 +160,7 @@ def run_with_faults(args, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))]
 )
@@ -167,6 +169,7 @@ def test_whole_recovery_point_of_paxos_has_every_earlier_acknowledged_increment(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("args", ["paxos", "gossip", "gossip REPLICAS 1", "quorum"])
 @pytest.mark.parametrize("late", [GetCatalogue, Changed, Read])
 def test_replies_that_miss_their_timeout_lose_no_write(args, late, monkeypatch):

@@ -87,6 +87,7 @@ def run_workload(mode, seed, monkeypatch):
         assert (contents(found, ":db1"), found.incomplete_groups) == (keys, set())
 
 
+@pytest.mark.ci_cases("raft SHARDS 3", "chain", "paxos")
 @pytest.mark.parametrize("mode", MODES)
 def test_generated_flushes_leave_one_event_for_each_state_that_they_destroy(mode, monkeypatch):
     run_workload(mode, 0, monkeypatch)
@@ -99,6 +100,7 @@ def test_further_generated_flushes(mode, seed, monkeypatch):
     run_workload(mode, seed, monkeypatch)
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_write_that_a_running_flush_deletes_keeps_its_event(mode, monkeypatch):
     cluster = started(3, RecordingCluster)
@@ -115,6 +117,7 @@ def test_write_that_a_running_flush_deletes_keeps_its_event(mode, monkeypatch):
     assert outcomes - {(1, 1)} == {(0, 1), (1, 0)}
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_restart_hides_no_write(mode):
     cluster = started(1, RecordingCluster)

@@ -524,6 +524,7 @@ def test_outdated_spool_replaces_no_segment_if_the_run_is_not_continued(tmp_path
     assert {name: image_contents(site.backup.image(name)) for name in site.points} == site.points
 
 
+@pytest.mark.ci_cases("baba", "bcba")
 @pytest.mark.parametrize("hosts", ["baba", "bcab", "bcba", "bacb"])
 def test_processes_that_die_before_their_first_upload_keep_every_listed_point(tmp_path, hosts):
     site = Site(tmp_path)
@@ -546,6 +547,7 @@ def test_retention_does_not_rely_on_a_late_recovery_point(tmp_path):
     site.point()
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_compaction_leaves_late_uploads_alone(tmp_path, monkeypatch, size):
     monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", size)

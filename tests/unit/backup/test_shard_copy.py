@@ -55,6 +55,7 @@ def contents(machine: StateMachine) -> list[object]:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_copied_shard_equals_one_built_by_commands_also_after_more_writes(

@@ -37,6 +37,7 @@ def hours_until_snapshot(payload, between=lambda backup: None, interval_s=0):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("spool", ["no restart", "kept", "lost", "corrupt"])
 @pytest.mark.parametrize(
     ("size", "interval_s", "hours"),

@@ -133,6 +133,7 @@ def test_write_is_backed_up_after_its_replica_restarts_and_loses_its_dirty_keys(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_complete_recovery_points_include_leaderless_keys_during_a_replica_move(kind: str) -> None:
     backup = start_backup()

@@ -150,6 +150,7 @@ def test_errors_are_raised_instead_of_retried(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("options", ["SHARDS 3", "REPLICATION chain", "PARTITION range"])
 def test_listing_misses_no_key_when_the_keyspace_migrates(options):
     cluster, writer = cluster_with_feed()

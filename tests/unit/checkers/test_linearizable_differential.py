@@ -34,6 +34,7 @@ LIMITS = Limits(clock_ns=lambda: 0)
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.parametrize("part", range(2))
 def test_verdict_matches_brute_force(case: Case, part: int) -> None:
@@ -51,6 +52,7 @@ def test_verdict_matches_brute_force(case: Case, part: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("register", "kv", "kv-adding", "kv-texts-and-deletes")
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_verdict_matches_brute_force_with_many_unknown_outcomes(case: Case) -> None:
     random_ = random.Random(f"{case.name} unknown")

@@ -141,6 +141,7 @@ LOST_WRITE = in_sequence(("write", 1, 1), ("read", None, None))
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("register", "kv", "set", "list", "kafka")
 @pytest.mark.parametrize("data_type", [*DATA_TYPES, *TRANSACTION_TYPES])
 def test_generated_history_gets_one_verdict_in_every_syntax(run, data_type):
     statuses = set()

@@ -59,6 +59,7 @@ def test_tokens_grow_while_the_clock_is_behind_the_log(node, idle_ms, step_ms):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("acquires_before_the_fix", [False, True])
 @pytest.mark.parametrize(
     ("error_ms", "lasts_ms"),

@@ -69,12 +69,14 @@ class World:
         return self.now_s - began_s
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("fronts", [1, 3])
 def test_round_trips_do_not_lengthen_a_lease(monkeypatch, fronts):
     world = World(monkeypatch, lambda: 0.02)
     assert 60 <= world.run(world.lifetime_s(60), *world.clocks(fronts)) <= 61
 
 
+@pytest.mark.ci_cases("0", "1", "2")
 @pytest.mark.parametrize("seed", range(6))
 def test_no_lease_ends_early_when_fronts_and_messages_stall(monkeypatch, seed):
     rng = random.Random(seed)

@@ -115,6 +115,7 @@ def compare(seed: int, depth: int) -> None:
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.ci_cases("0", "1", "2", "3", "6")
 @pytest.mark.parametrize("seed", range(12))
 def test_reductions_preserve_reachability_and_shortest_counterexamples(seed: int) -> None:
     compare(seed, DEPTH)

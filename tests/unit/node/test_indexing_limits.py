@@ -53,6 +53,7 @@ def test_too_much_indexing_rejects_the_whole_transaction(on, elsewhere, monkeypa
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("run", [multi, script])
 @pytest.mark.parametrize("on", WRITES)
 @pytest.mark.parametrize("elsewhere", [[], ["SET other:k 1"]])

@@ -39,6 +39,7 @@ def test_other_clients_write_during_a_long_read(cluster, read, level):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
     length = ("LLEN", "big")
@@ -221,6 +222,7 @@ def test_long_read_estimates_its_memory(cluster, read):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_pipeline_of_reads_that_are_almost_long_yields_after_a_slice(cluster, monkeypatch, level):
     host, times_ns, list_tree = cluster.hosts[1], [], list_commands.list_tree

@@ -148,6 +148,7 @@ def test_proxied_command_waits_while_its_only_replica_restarts() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("50")
 @pytest.mark.parametrize("delay_ms", [0, 50, 150])
 def test_node_that_becomes_leader_while_it_stops_hands_over_again(delay_ms) -> None:
     cluster = Cluster(3)

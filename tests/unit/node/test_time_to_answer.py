@@ -120,6 +120,16 @@ def situations():
     return [*product(KEYSPACES, faults), ("backend", "hung backend")]
 
 
+@pytest.mark.ci_cases(
+    "paxos-killed leader",
+    "shards-hung leader",
+    "backend-hung followers",
+    "chain-no majority",
+    "primary-backup-replicas apart",
+    "quorum-no majority",
+    "backend-hung backend",
+    "raft-hung followers",
+)
 @pytest.mark.parametrize(("keyspace", "fault"), situations())
 def test_every_reply_arrives_before_a_default_client_gives_up(keyspace, fault):
     assert late_requests(keyspace, fault, seed=1) == []

@@ -62,6 +62,7 @@ def test_a_field_named_level_does_not_break_the_log() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_a_normal_start_logs_no_warning(size: int) -> None:
     cluster = Cluster(size)

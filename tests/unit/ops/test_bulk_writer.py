@@ -97,6 +97,7 @@ def test_copy_is_equal_until_anything_in_it_changes(monkeypatch, source, name, w
             assert target.holds_cells(0, [(b"key", cell)]) == [False], change
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["gossip", "paxos"])
 def test_collections_are_compared_in_leaderless_keyspaces(monkeypatch, source, mode):
     MemoryConnections(cluster := started(1), monkeypatch)
@@ -268,6 +269,7 @@ def test_only_a_restore_may_exceed_the_size_limit_of_a_gossip_set(monkeypatch, s
     assert "would exceed" in str(client("SADD k:s more"))
 
 
+@pytest.mark.ci_cases("paxos")
 @pytest.mark.parametrize("mode", ["gossip", "paxos"])
 def test_value_that_is_too_large_leaves_the_old_one_alone(monkeypatch, mode):
     monkeypatch.setitem(target_limits.MAX_VALUE_BYTES_BY_MODE, mode, 1000)

@@ -23,6 +23,7 @@ def test_generated_edits_arrive_without_another_copy(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("kind", ["list", "stream"])
 @pytest.mark.parametrize("seed", range(2, 6))
 def test_many_generated_edits_leave_the_destination_equal(kind, seed):

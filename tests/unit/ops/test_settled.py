@@ -157,6 +157,7 @@ def replicas_at_each_node(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "quorum")
 @pytest.mark.parametrize("mode", MODES)
 def test_change_is_complete_everywhere_once_settled(mode):
     cluster = started()
@@ -174,6 +175,7 @@ def test_change_is_complete_everywhere_once_settled(mode):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("mode", MODES)
 def test_survivors_settle_and_a_returning_node_is_awaited(mode):
     cluster = started()

@@ -13,6 +13,7 @@ RUNS = {
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations("0-chain")
 @pytest.mark.parametrize("kind", RUNS)
 @pytest.mark.parametrize("seed", range(2))
 def test_idle_group_sends_only_heartbeats_after_random_faults(seed, kind):

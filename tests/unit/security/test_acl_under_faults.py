@@ -70,6 +70,7 @@ class Scenario:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_deleted_user_is_rejected_everywhere_once_acknowledged(seed: int) -> None:
     scenario = Scenario(seed)

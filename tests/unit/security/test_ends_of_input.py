@@ -121,6 +121,7 @@ def wait_for_no_clients(node):
     until("the node has no client", lambda: not any(hasattr(each, "role") for each in list(clients.values())))
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("ending", READING_ENDINGS + LEAVING_ENDINGS)
 def test_every_complete_command_runs_with_tls_as_without(node, ending, seed):
@@ -139,6 +140,7 @@ def test_every_complete_command_runs_with_tls_as_without(node, ending, seed):
         assert has_run()
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("version", [None, *VERSIONS])
 @pytest.mark.parametrize("ending", ["alert", "close", "reset"])
 def test_client_that_has_left_takes_no_job_and_runs_nothing_behind_its_wait(node, version, ending):

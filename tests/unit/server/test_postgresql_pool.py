@@ -105,6 +105,17 @@ def write(driver, name="write"):
     driver._run([name], {}, writes=True)
 
 
+@pytest.mark.ci_cases(
+    "session-1-1-1",
+    "session-1-3-4",
+    "session-2-3-1",
+    "session-5-1-4",
+    "transaction-1-1-1",
+    "transaction-1-3-4",
+    "transaction-2-3-1",
+    "transaction-5-3-4",
+    "refuse-1-1-4",
+)
 @pytest.mark.parametrize(
     ("mode", "size", "processes", "threads"),
     [*product(["session", "transaction"], [1, 2, 5], [1, 3], [1, 4]), *product(["refuse"], [1, 2], [1], [4])],

@@ -81,6 +81,7 @@ STEMMED = "FT.CREATE stemmed LANGUAGE english SCHEMA t TEXT"
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("node", [1, 3])
 def test_index_that_needs_stems_is_refused_if_a_member_lacks_the_stemmer(node):
     cluster = MixedCluster({3})

@@ -110,6 +110,7 @@ SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ran
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("9-0", "9-3", "10-0", "10-1", "10-2")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("entry_format", [WITH_LARGE_COLLECTIONS - 1, WITH_LARGE_COLLECTIONS])
 def test_batches_have_the_results_of_single_edits(monkeypatch, entry_format, seed):
@@ -121,6 +122,7 @@ def test_batches_have_the_results_of_single_edits(monkeypatch, entry_format, see
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_replicas_store_the_same_rows_whenever_they_flush_restart_or_take_a_snapshot(monkeypatch, seed):
     use_small_steps(monkeypatch)
@@ -294,6 +296,7 @@ def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:
     return [(key[len(family) :], data) for key, data in replica.engine.scan(family, family + b"\xff" * 13)]
 
 
+@pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_patches_carry_batch_edits_to_a_copy(monkeypatch, seed):
     use_small_steps(monkeypatch)

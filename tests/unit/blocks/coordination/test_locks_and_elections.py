@@ -329,6 +329,7 @@ def test_node_id_names_a_candidate_a_holder_and_a_member(cluster, node, text):
         assert (group.members, group.owns("k")) == ({text: None}, True)
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_lead_membership_and_lock_outlast_a_reshard(mode):
     cluster = SimulatedCluster()

@@ -42,6 +42,7 @@ def time_of_return_s(cluster):
     return cluster.now_s
 
 
+@pytest.mark.ci_cases("crash-11", "partition-11", "pause-3.5")
 @pytest.mark.parametrize(
     ("outage", "seconds"), [(crash, 11), (crash, 2.5), (partition, 11), (pause, 11), (pause, 3.5)]
 )
@@ -130,6 +131,7 @@ def test_holders_have_plain_ttls_until_the_upgrade_is_finalized(monkeypatch):
             assert not cluster._process(1).host.default.machine.context.leases.encode()
 
 
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_lease_outlasts_an_outage_in_each_mode_with_a_log_and_a_change_feed(mode):
     cluster = SimulatedCluster(3)

@@ -126,6 +126,7 @@ def test_waiters_keep_their_order_through_a_failover():
     assert served == [0, 1, 2, 3]
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("client_class", [comity.AsyncClient, redis.asyncio.Redis])
 @pytest.mark.parametrize(
     ("options", "names", "blocked"),

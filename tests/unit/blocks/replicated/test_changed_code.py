@@ -130,6 +130,7 @@ def test_faulty_copies_store_nothing_and_the_earlier_code_recovers(start, faulty
     assert start().proxy.deposit(1) == 101
 
 
+@pytest.mark.ci_cases("large")
 def test_accepted_history_is_stored_and_covers_no_later_call(start):
     deposit_and_crash(start())
     number = number_to_accept(stopped := start(WithFee))
@@ -142,6 +143,7 @@ def test_accepted_history_is_stored_and_covers_no_later_call(start):
     assert start().proxy.balance == 199
 
 
+@pytest.mark.soak_after_first
 def test_idle_accepting_copy_does_not_hold_up_the_checkpoint_of_another(cluster, start):
     deposit_and_crash(start())
     number = number_to_accept(stopped := start(WithFee))
@@ -155,6 +157,7 @@ def test_idle_accepting_copy_does_not_hold_up_the_checkpoint_of_another(cluster,
     assert first.proxy.balance == second.proxy.balance == deposited.result() == 99
 
 
+@pytest.mark.ci_cases("large")
 def test_accepting_copy_does_not_overrule_a_running_one(cluster, start):
     running = start()
     running.proxy.deposit(100)
@@ -163,6 +166,7 @@ def test_accepting_copy_does_not_overrule_a_running_one(cluster, start):
     assert running.proxy.deposit(1) == 101
 
 
+@pytest.mark.soak_after_first
 def test_call_that_a_faulty_release_has_failed_stays_failed_after_the_rollback(start):
     with start() as account:
         account.deposit(100)
@@ -181,6 +185,7 @@ def test_newer_copy_acknowledges_nothing_that_the_older_one_contradicts(start, f
     assert old.balance == 100
 
 
+@pytest.mark.ci_cases("large")
 def test_other_result_for_an_equal_state_stops_no_copy(start):
     old, new = start(), start(Newer)
     assert (old.proxy.tags(), new.proxy.tags(), old.proxy.tags()) == (["a", "b"], ["b", "a"], ["a", "b"])
@@ -221,6 +226,7 @@ def test_class_that_a_copy_lacks_is_refused_once_it_cannot_be_importing(cluster,
     assert (cluster.now_s - began_s < IMPORT_S / 2) == has_called
 
 
+@pytest.mark.soak_after_first
 def test_dead_copy_does_not_block_a_new_method_for_ever(start):
     deposit_and_crash(start())
     new = start(Newer).proxy
@@ -244,6 +250,7 @@ def test_close_warns_and_returns_if_the_state_cannot_be_stored(cluster, start, v
     assert "closed without a snapshot" in caplog.text
 
 
+@pytest.mark.ci_cases("large")
 def test_typo_does_not_become_permanent_in_format_1(cluster, start, caplog):
     deposit_and_crash(start(format=1))
     with start(Typo) as account:
@@ -253,6 +260,7 @@ def test_typo_does_not_become_permanent_in_format_1(cluster, start, caplog):
     assert start().proxy.balance == 100
 
 
+@pytest.mark.soak_after_first
 def test_upgrade_keeps_concurrent_calls_and_can_be_repeated(start):
     first, second = start(format=1), start()
     results = []
@@ -273,12 +281,14 @@ def test_upgrade_keeps_concurrent_calls_and_can_be_repeated(start):
         start(Newer).proxy.double()
 
 
+@pytest.mark.soak_after_first
 def test_callers_decimal_context_does_not_reach_a_method(start):
     with decimal.localcontext(prec=2):
         third = start().proxy.third()
     assert third == Account().third()
 
 
+@pytest.mark.soak_after_first
 def test_new_copies_do_not_outvote_the_one_that_acknowledged_a_call(start):
     old = start().proxy
     old.add(100)
@@ -288,6 +298,7 @@ def test_new_copies_do_not_outvote_the_one_that_acknowledged_a_call(start):
     assert old.balance == 100
 
 
+@pytest.mark.ci_cases("large")
 def test_only_the_call_that_would_now_succeed_is_left_out(start):
     old = start()
     for amount in -1, 15, -1:
@@ -296,6 +307,7 @@ def test_only_the_call_that_would_now_succeed_is_left_out(start):
     assert replace_killed_code(start, WithFee).balance == -2
 
 
+@pytest.mark.soak_after_first
 def test_typo_does_not_pass_for_the_recorded_exception(start):
     old = start()
     assert isinstance(old.submit(Account.charge, -1).exception(), ValueError)
@@ -313,11 +325,13 @@ def test_release_that_exits_before_its_first_call_stores_nothing(start, version)
     assert start().proxy.balance == 100
 
 
+@pytest.mark.ci_cases("large")
 def test_number_beyond_the_log_accepts_nothing(start):
     deposit_and_crash(start())
     assert number_to_accept(start(Typo, accept_history=1000)) < 1000
 
 
+@pytest.mark.soak_after_first
 def test_short_lives_together_outlast_a_dead_copy(cluster, start):
     first = start()
     first.snapshot()
@@ -328,6 +342,7 @@ def test_short_lives_together_outlast_a_dead_copy(cluster, start):
     assert start(Newer, timeout_s=1).proxy.double() is None
 
 
+@pytest.mark.ci_cases("large")
 def test_snapshot_with_a_short_timeout_outlasts_a_dead_copy(start):
     deposit_and_crash(start())
     copy = start(timeout_s=2)
@@ -336,6 +351,7 @@ def test_snapshot_with_a_short_timeout_outlasts_a_dead_copy(start):
     assert start(WithFee).proxy.balance == 100
 
 
+@pytest.mark.soak_after_first
 def test_upgrade_does_not_bring_back_a_deleted_attribute(start):
     class WithVoucher(Account):
         def __init__(self):
@@ -359,6 +375,7 @@ def outvoted_beside(old, start):
     return new
 
 
+@pytest.mark.ci_cases("large")
 def test_outvoted_copy_refuses_calls_until_the_older_code_has_closed(cluster, start):
     old = start()
     new = outvoted_beside(old, start)
@@ -373,6 +390,7 @@ def test_outvoted_copy_refuses_calls_until_the_older_code_has_closed(cluster, st
     assert new.status().state == "ready"
 
 
+@pytest.mark.soak_after_first
 def test_outvoted_copy_outlasts_a_killed_one_without_any_call(cluster, start):
     old = start()
     new = outvoted_beside(old, start)
@@ -403,6 +421,7 @@ def test_both_remedies_in_a_refusal_work_after_the_older_code_is_killed(cluster,
         assert new.proxy.balance == 150
 
 
+@pytest.mark.ci_cases("large")
 def test_copy_that_lacks_a_logged_method_serves_after_a_snapshot(start):
     newer = start(Newer)
     newer.proxy.deposit(1)
@@ -414,6 +433,7 @@ def test_copy_that_lacks_a_logged_method_serves_after_a_snapshot(start):
     assert rolled_back.proxy.balance == 2
 
 
+@pytest.mark.soak_after_first
 def test_silence_of_a_dead_copy_counts_before_the_first_call(cluster, start):
     deposit_and_crash(start())
     new = start(Newer, timeout_s=1)
@@ -421,6 +441,7 @@ def test_silence_of_a_dead_copy_counts_before_the_first_call(cluster, start):
     assert new.proxy.double() is None
 
 
+@pytest.mark.ci_cases("large")
 def test_copy_that_lacks_a_logged_method_starts_during_a_checkpoint(cluster, start):
     newer, dead = start(Newer), start(Newer)
     dead.abort()
@@ -430,6 +451,7 @@ def test_copy_that_lacks_a_logged_method_starts_during_a_checkpoint(cluster, sta
     assert start().proxy.balance == 2
 
 
+@pytest.mark.ci_cases("large")
 def test_doubt_that_one_checkpoint_settles_does_not_wait_for_the_next(cluster, start, monkeypatch):
     old, *others = start(), start(), start()
     new, held = start(Newer, timeout_s=1), []
@@ -483,6 +505,7 @@ def test_state_that_was_built_while_its_module_was_importing_is_built_again(
     assert copy.proxy.balance == 100
 
 
+@pytest.mark.soak_after_first
 def test_copy_that_once_refused_calls_starts_again_when_it_gains_a_method(cluster, start, monkeypatch):
     class Growing(Account):
         pass

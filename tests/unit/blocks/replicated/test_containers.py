@@ -45,6 +45,7 @@ def arguments(draw, kind):
     return draw.choices([draw.randrange(-1, 3), draw.randrange(3), other, other], k=draw.randrange(3))
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("format_", [pytest.param(1, marks=pytest.mark.soak), 2])
 @pytest.mark.parametrize("initial", CONTAINERS, ids=repr)
 def test_generated_calls_match_the_plain_container(initial, format_):

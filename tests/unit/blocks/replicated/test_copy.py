@@ -300,6 +300,7 @@ def test_all_copies_stop_after_a_restore_and_the_next_one_does_not_wait_for_them
     assert start(NewerShelf, timeout_s=2).proxy.reverse() is None
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("new_calls", [0, 1, 9])
 @pytest.mark.parametrize("is_write", [False, True])
 def test_copy_that_was_cut_off_stops_although_a_restored_log_has_grown_again(

@@ -112,6 +112,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("format_", [1, 2])
 @settings(max_examples=8, deadline=None)
 @given(st.lists(VALUES, min_size=12, max_size=12), st.sets(FROZEN, max_size=4))
@@ -127,6 +128,7 @@ def test_generated_values_reach_every_copy(format_, values, members):
             assert (repr(shelf.items[0]), shelf.items[1]) == (repr(values), members)
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("format_", [1, 2])
 def test_clocks_and_crdts_that_methods_change_stay_equal_in_every_copy(format_):
     draw, kinds = random.Random(format_), list(WRITES)
@@ -270,6 +272,7 @@ def test_copy_that_lacks_an_encoding_stops_and_loses_nothing(format_, end):
         assert start(types=TYPES).proxy.items == [array("i", [1])]
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("format_", [1, 2])
 def test_value_that_a_method_creates_outlives_a_copy_that_lacks_its_encoding(format_):
     with copies(Shelf, format=format_) as start:

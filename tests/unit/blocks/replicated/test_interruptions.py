@@ -71,6 +71,7 @@ def start(request):
         yield start
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("damage", ["DEL", "SET", "XADD", "RESTORE"])
 def test_copy_acknowledges_nothing_once_its_stream_is_replaced(cluster, version, damage, monkeypatch):
@@ -93,6 +94,7 @@ def test_copy_acknowledges_nothing_once_its_stream_is_replaced(cluster, version,
                 copy.proxy.items  # noqa: B018
 
 
+@pytest.mark.ci_cases("2")
 def test_restored_object_opens_whichever_write_was_on_its_way(cluster, start, monkeypatch):
     monkeypatch.setattr(membership, "SILENCE_S", 0.05)
     copy, sent = start(), []
@@ -129,6 +131,7 @@ def test_restored_object_opens_whichever_write_was_on_its_way(cluster, start, mo
     assert states[-1] == ["a", "b"]
 
 
+@pytest.mark.ci_cases("2")
 def test_late_trim_spares_an_older_object_with_the_same_name(cluster, start):
     copy = start()
     copy.proxy.add("a")
@@ -153,6 +156,7 @@ def test_copy_does_not_start_from_a_stream_that_lacks_an_entry(cluster, start, p
         start().proxy.add("d")
 
 
+@pytest.mark.ci_cases("2")
 def test_call_is_not_repeated_after_the_log_has_forgotten_its_caller(cluster, start, monkeypatch):
     monkeypatch.setattr(entries, "WINDOW", 4)
     monkeypatch.setattr(membership, "SILENCE_S", 0.2)
@@ -169,6 +173,7 @@ def test_call_is_not_repeated_after_the_log_has_forgotten_its_caller(cluster, st
     assert slow.proxy.add("e") == 5
 
 
+@pytest.mark.ci_cases("2")
 def test_call_does_not_get_the_result_of_an_earlier_one_that_arrives_late(cluster, start):
     copy = start(timeout_s=0.3)
     first, late = stalled_write(copy, "a")
@@ -193,6 +198,7 @@ def test_refused_write_spares_new_reads_and_a_full_store_also_spares_waits(start
     assert (wait.exception(1) is None) == (code == "OOM")
 
 
+@pytest.mark.ci_cases("2")
 def test_copy_whose_store_is_silent_does_not_report_that_it_is_ready(cluster, start):
     copy = start()
     stalled_write(copy, "a")

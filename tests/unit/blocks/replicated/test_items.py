@@ -354,6 +354,7 @@ def test_register_follows_its_value_while_elements_and_the_items_of_a_map_refuse
     assert store == {"a": [2]}
 
 
+@pytest.mark.ci_cases("1000")
 @pytest.mark.parametrize("size", [3, 1000])
 def test_lookup_of_a_missing_key_in_a_read_gives_the_default_and_adds_nothing(size):
     with copies(Shop) as start:

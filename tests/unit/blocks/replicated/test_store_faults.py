@@ -90,6 +90,7 @@ def test_timeout_of_any_command_fails_and_repeats_no_call(monkeypatch, version, 
     assert 10 < count < 59
 
 
+@pytest.mark.ci_cases("2")
 def test_copy_reads_while_its_store_is_full_and_writes_again_afterwards(monkeypatch, version):
     client = SimulatedCluster(nodes=1).client(1)
     for count in range(60):

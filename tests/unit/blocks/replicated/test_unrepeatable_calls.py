@@ -172,6 +172,7 @@ def filled(start, size):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(("size", "restarted"), list(itertools.product([3, 300], [1, 3])))
 @pytest.mark.parametrize(
     "change",
@@ -223,6 +224,7 @@ def test_changed_method_that_was_confirmed_once_stores_no_other_value_later():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("300")
 @pytest.mark.parametrize("size", [3, 300])
 def test_new_field_of_a_record_outlasts_a_crash_of_the_old_code(size):
     with copies(shop()("Root")) as start:

@@ -137,6 +137,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.soak_combinations("method-2-5")
 @pytest.mark.parametrize(("format_", "size"), [(1, 5), (2, 5), (2, 300)])
 @pytest.mark.parametrize("name", CHANGES)
 def test_condition_that_changes_the_object_fails_and_leaves_no_trace(name, format_, size):
@@ -151,6 +152,7 @@ def test_condition_that_changes_the_object_fails_and_leaves_no_trace(name, forma
         assert other.result(1) == encode(initial)
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("format_", [1, 2])
 def test_change_by_a_wait_reaches_neither_calls_nor_the_last_snapshot(format_):
     with copies(list, format=format_) as start:
@@ -165,6 +167,7 @@ def test_change_by_a_wait_reaches_neither_calls_nor_the_last_snapshot(format_):
         assert start().proxy == [0, 1, 2]
 
 
+@pytest.mark.ci_cases("1000")
 @pytest.mark.parametrize("size", [0, 1000])
 def test_caches_that_a_condition_fills_are_no_change(size):
     items = [pathlib.Path("a"), ipaddress.ip_network("192.0.2.0/24"), float("nan"), *range(size)]

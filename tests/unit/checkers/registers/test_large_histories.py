@@ -42,6 +42,7 @@ def check_valid_then_violated(model: str, seed: int, operations: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("causal", "read-your-writes", "writes-follow-reads", "safe")
 @pytest.mark.parametrize("model", STORES)
 def test_store_satisfies_exactly_its_model_and_injected_violation_is_located(model: str) -> None:
     check_valid_then_violated(model, 1, OPERATIONS)

@@ -55,6 +55,7 @@ def agree_on(history: History, seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("block", range(6))
 def test_every_model_agrees_with_brute_force_and_implies_weaker_models(block: int) -> None:
     for seed in SMALL[block::6]:

@@ -92,6 +92,7 @@ def agree(history: History, name: object) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("block", range(4))
 def test_regular_safe_and_staleness_agree_with_their_definitions(block: int) -> None:
     for seed in range(block, 2_400, 4):

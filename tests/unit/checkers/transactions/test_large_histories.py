@@ -144,6 +144,13 @@ def check_valid_then_violated(model: str, data_type: str, count: int, seed: int)
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(
+    "strict-serializable-list-append",
+    "strong-snapshot-isolation-rw-register",
+    "parallel-snapshot-isolation-list-append",
+    "monotonic-atomic-view-rw-register",
+    "read-uncommitted-list-append",
+)
 @pytest.mark.parametrize(
     ("model", "data_type"), [(model, BOTH[place % 2]) for place, model in enumerate(TRANSACTIONAL_MODELS)]
 )

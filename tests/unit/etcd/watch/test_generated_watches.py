@@ -140,6 +140,7 @@ async def run_case(store, watches):
     return seen + Counter(private_reads=store.private_reads)
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("page_rows", [3, 1000])
 @pytest.mark.parametrize("queue_bytes", [1500, 1 << 20])
 def test_watchers_get_exactly_their_events_before_any_progress(scenario, monkeypatch, page_rows, queue_bytes):

@@ -226,6 +226,7 @@ def test_wait_for_a_lock_is_timed_but_not_a_wait_for_data():
     assert min(took_ms["INCR a"], took_ms["EXEC"]) >= 200
 
 
+@pytest.mark.ci_cases("gateway")
 @pytest.mark.parametrize("path", ["raft", "gateway"])
 def test_long_script_is_timed_from_its_arrival(monkeypatch, path):
     limits = long_scripts.LONG_SCRIPT_LIMITS._replace(slice_work=50_000, slice_seconds=60)

@@ -141,6 +141,7 @@ def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("linearizable")
 @pytest.mark.parametrize("level", ["eventual", "linearizable"])
 def test_large_reads_of_many_clients_are_spread_over_turns(level: str) -> None:
     cluster = Cluster(1)

@@ -58,6 +58,7 @@ def replies_to(cluster, node, commands):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(
     "definition",
     [
@@ -76,6 +77,7 @@ def test_proxied_or_sharded_pipeline_runs_once_and_in_order(definition, name):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 @pytest.mark.parametrize("definition", ["", "REPLICAS 1", "SHARDS 4"])
 def test_large_reads_wait_for_room_in_order_while_small_ones_are_answered(definition, level):

@@ -148,6 +148,7 @@ def calls(host):
     return Counter({name.decode(): info.calls for name, info in host.clients.command_index.by_name.items()})
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("is_watched", [True, False], ids=["watched", "shortcuts"])
 @pytest.mark.parametrize("is_gateway", [False, True], ids=["replica", "gateway"])
 @pytest.mark.parametrize("retry", [no_retry, migration, lock, outage, conflict])

@@ -63,6 +63,7 @@ def pipelines(prefix):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
@@ -170,6 +171,7 @@ def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations("0-REPLICAS 3")
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
@@ -218,6 +220,7 @@ def test_pipeline_in_any_order_waits_for_its_only_unavailable_shard(ending):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("layout", ["SHARDS 3", "REPLICAS 1"])
 @pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
 def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change):
@@ -254,6 +257,7 @@ def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change)
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("layout", ["SHARDS 3", "SHARDS 3 REPLICAS 1 NODES 1"])
 @pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
 def test_cross_shard_request_is_checked_again_before_its_first_deadline(layout, change):
@@ -381,6 +385,7 @@ def random_push(rng, key, number):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2")
 @pytest.mark.parametrize("seed", range(6))
 def test_random_partitions_never_repeat_or_reorder_writes(seed):
     rng = random.Random(seed)

@@ -60,6 +60,7 @@ def succeed(replies, commands):
     return len(replies) == len(commands) and not any(isinstance(reply, str) for reply in replies)
 
 
+@pytest.mark.ci_cases("NODES 1", "NODES 1 REPLICATION quorum")
 @pytest.mark.parametrize(
     "options", ["NODES 1", "NODES 2", "NODES 1,2 SHARDS 4", "NODES 1 REPLICATION quorum"]
 )
@@ -83,6 +84,7 @@ def test_pause_holds_up_all_writes_and_no_reads(options):
     assert succeed(admin.pipeline(*reads), reads)
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("options", ["", "SHARDS 4", "REPLICATION engine URL simulated://k"])
 def test_paused_replica_holds_up_the_commands_that_a_gateway_proxies(options):
     cluster = started(2)
@@ -127,6 +129,7 @@ def test_malformed_commands_fail_during_a_pause():
         assert client(command).startswith("ERR")
 
 
+@pytest.mark.ci_cases("SHARDS 4", "REPLICATION gossip")
 @pytest.mark.parametrize("options", ["", "SHARDS 4", "REPLICAS 1", "REPLICATION gossip"])
 def test_pause_holds_up_the_writers_of_every_node_and_ends_at_any(options):
     cluster = settled_cluster(Cluster(3))

@@ -152,6 +152,15 @@ def with_large_values(options, **bounds):
     return cluster
 
 
+@pytest.mark.ci_cases(
+    "REPLICAS 1 NODES 1-write",
+    "REPLICAS 1 NODES 1-element",
+    "REPLICAS 1 NODES 1-transaction",
+    "REPLICAS 1 NODES 3-set-get",
+    "REPLICAS 1 NODES 3-element",
+    "REPLICAS 1 NODES 3-script",
+    "SHARDS 4 REPLICAS 1 NODES 1-read-among-writes",
+)
 @pytest.mark.parametrize(
     ("options", "kind"),
     [

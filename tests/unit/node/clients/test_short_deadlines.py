@@ -66,6 +66,7 @@ def writes(prefix):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("outage", ["error", "wait"])
 @pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
 def test_every_kind_of_write_is_answered_before_jedis_resends(layout, outage):
@@ -273,6 +274,7 @@ def test_setting_applies_to_open_connections():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_random_outages_give_each_command_one_true_and_timely_reply(seed):
     rng = random.Random(seed)

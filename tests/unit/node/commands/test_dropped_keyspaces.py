@@ -7,6 +7,7 @@ from tests.support.settled_cluster import settled_cluster
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(
     ("mode", "drop", "rival"),
     [

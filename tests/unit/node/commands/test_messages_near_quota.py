@@ -71,6 +71,7 @@ def wait_for_pause(world, *processes):
     world.wait(lambda: all("quota" in each.exchange.error for each in processes))
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", SEEDS)
 def test_publishing_more_than_the_quota_is_a_gap_and_leaves_room_for_keys(world, seed):
     rng, processes = random.Random(seed), world.start(3)

@@ -11,6 +11,7 @@ def is_replaced(reply) -> bool:
     return isinstance(reply, str) and reply.startswith("REPLACED")
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("layout", ["SHARDS 1", "SHARDS 3", "SHARDS 2 NODES 1,2"])
 def test_pinned_writes_at_a_node_that_misses_a_swap_never_reach_the_other_keyspace(layout):
     cluster = started()

@@ -22,6 +22,7 @@ WRITES = {
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("chain", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", ASYNC, "gossip"])
 def test_healthy_replicas_are_all_counted_on_every_node(mode: str) -> None:
     cluster = cluster_with(mode, 4)
@@ -86,6 +87,7 @@ def test_silent_replica_is_awaited() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["paxos", "quorum"])
 def test_majority_that_cannot_be_counted_further_rejects_a_higher_number(mode: str) -> None:
     reply = Client(cluster_with(mode), 1)("SET fast:k 1", "WAIT 1 0", "WAIT 2 0")
@@ -209,6 +211,7 @@ def test_copy_that_an_asynchronous_group_has_lost_is_not_confirmed() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup OPTION mode async")
 @pytest.mark.parametrize("mode", ["raft", ASYNC])
 def test_keys_that_a_new_keyspace_has_taken_are_counted_there(mode: str) -> None:
     cluster = settled_cluster(Cluster(3))

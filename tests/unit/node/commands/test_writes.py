@@ -266,6 +266,7 @@ def test_joining_node_without_a_leader_says_what_it_is_waiting_for():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(2))
 def test_recovery_point_after_a_block_has_exactly_the_acknowledged_writes_and_restores_open(seed):
     admin = with_keyspaces(far="REPLICAS 1", **{mode: f"REPLICATION {mode}" for mode in MODES})

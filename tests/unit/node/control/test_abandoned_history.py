@@ -19,6 +19,7 @@ KEYS = ("key", "k:key")
 HISTORIES = ("keyspace", "both", "restarts")
 """What is abandoned: writes to the keyspace; also writes to the metadata group; also three terms."""
 CASES = list(product(ALL_MODES, HISTORIES, (1, 30), ("logged", "flushed", "compacted"), (False, True)))
+SAMPLE = Random(0).sample(CASES, 24)
 
 
 class Supervised(RestoredMachines):
@@ -111,7 +112,9 @@ def check_return(mode, history, writes, state, has_leader):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", Random(0).sample(CASES, 24), ids=str)
+@pytest.mark.parametrize(
+    "case", [*SAMPLE[:10], *(pytest.param(it, marks=pytest.mark.soak) for it in SAMPLE[10:])], ids=str
+)
 def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(case):
     check_return(*case)
 

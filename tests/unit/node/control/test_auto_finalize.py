@@ -197,6 +197,7 @@ class Story:
             self.run(int(WAIT_S - self.least_s) + 1)
 
 
+@pytest.mark.ci_cases("0", "1", "2")
 @pytest.mark.parametrize("seed", range(12))
 def test_upgrade_finalizes_itself_but_never_early_under_a_hold_or_before_its_standby(seed):
     story = Story(seed)
@@ -207,6 +208,7 @@ def test_upgrade_finalizes_itself_but_never_early_under_a_hold_or_before_its_sta
         assert not host.metadata_group.catalogue.node_overrides
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("count", [1, 3])
 def test_rollback_that_no_leader_has_seen_begins_the_day_anew(count):
     cluster = Upgraded(count)
@@ -217,6 +219,7 @@ def test_rollback_that_no_leader_has_seen_begins_the_day_anew(count):
     assert cluster.finalizes_within(SLACK_S)
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("count", [1, 3])
 def test_time_stands_still_while_the_leader_is_down_and_continues_after_its_restart(count):
     cluster = Upgraded(count)
@@ -265,6 +268,7 @@ def test_unknown_argument_finalizes_nothing(words):
     assert not cluster.finalizes_within(1)
 
 
+@pytest.mark.ci_cases("2500", "5000")
 @pytest.mark.parametrize("delay_ms", range(0, 10_000, 2500))
 def test_hold_that_is_acknowledged_at_the_last_moment_wins(delay_ms):
     cluster = Upgraded()

@@ -22,6 +22,7 @@ def alter(client, change):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.ci_cases("SHARDS 3 REPLICAS 1", "PARTITION range", "REPLICATION paxos")
 @pytest.mark.parametrize(
     "change",
     [

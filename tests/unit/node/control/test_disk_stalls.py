@@ -113,6 +113,7 @@ def test_every_node_directs_clients_away_from_a_stalled_one() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup", "quorum")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_writes_resume_in_every_mode(mode: str) -> None:
     cluster = HangingCluster()

@@ -28,6 +28,7 @@ def stored(cluster: Cluster, node: int, group: int) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_drop_finishes_while_the_only_replica_is_down_and_the_replica_erases_its_copy(mode: str) -> None:
     cluster, leader, replica = cluster_with_one_replica(mode)

@@ -133,6 +133,7 @@ class Churn:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "4")
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.usefixtures("state_checks")
 def test_nodes_converge_and_all_clients_get_replies_under_churn(

@@ -65,6 +65,7 @@ def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
 def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)
@@ -110,6 +111,7 @@ def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paxos", "chain")
 @pytest.mark.parametrize("kind", MODES[1:])
 def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> None:
     cluster = Cluster(3)
@@ -133,6 +135,7 @@ def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum", "primary-backup")
 @pytest.mark.parametrize("kind", MODES[1:])
 def test_former_replica_restarts_as_a_proxy_and_can_rejoin(kind: str) -> None:
     cluster = Cluster(3, bounds=SMALL)
@@ -182,6 +185,7 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("first", MODES)
 def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     first: str,
@@ -268,6 +272,7 @@ def test_reducing_replicas_removes_dead_nodes_first(kind: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("shards", [1, 2])
 def test_default_keyspace_takes_raft_options_but_no_other_mode(shards: int) -> None:
     cluster = started()

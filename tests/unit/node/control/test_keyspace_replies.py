@@ -37,6 +37,7 @@ class SlowCluster(Cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_create_and_drop_outwait_a_short_stall(node: int) -> None:
     cluster = SlowCluster()
@@ -83,6 +84,7 @@ def test_keyspace_is_not_reopened_after_its_drop_is_acknowledged() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_frozen_drop_stays_frozen_when_its_worker_dies(mode: str) -> None:
     cluster = SlowCluster()

@@ -45,6 +45,7 @@ def remove(cluster: Cluster, node: int, accept_loss: bool = False) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("dead", [False, True])
 @pytest.mark.parametrize("kind", MODES)
 def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
@@ -95,6 +96,7 @@ def administer(cluster: Cluster, operation: Operation) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paxos", "chain")
 @pytest.mark.parametrize("kind", MODES)
 def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
     cluster = Cluster(4)
@@ -118,6 +120,7 @@ def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("kind", MODES[:3])
 def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str) -> None:
     cluster = cluster_with(kind, 5)
@@ -139,6 +142,7 @@ def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str)
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("gossip", "primary-backup")
 @pytest.mark.parametrize("kind", MODES)
 def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -> None:
     cluster = cluster_with(kind, 3)

@@ -45,6 +45,7 @@ def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     db = cache(mode, 2)
@@ -84,6 +85,7 @@ def test_maxmemory_of_default_applies_after_default_is_sharded():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paxos")
 @pytest.mark.parametrize("mode", ["gossip", "quorum", "paxos"])
 def test_leaderless_eviction_continues_with_a_replica_down_and_keeps_the_newest_keys(mode):
     db = cache(mode, 1)
@@ -176,6 +178,7 @@ def test_sort_with_patterns_in_other_shards_is_rejected_at_maxmemory():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "gossip"])
 def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(monkeypatch, mode):
     db = cache(mode, 1)
@@ -201,6 +204,7 @@ def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("shards", [1, 2])
 def test_eviction_pauses_without_the_metadata_group_and_resumes_without_another_write(monkeypatch, shards):
     db = cache("raft", shards)

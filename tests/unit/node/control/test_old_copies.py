@@ -129,6 +129,7 @@ def test_node_that_loses_its_last_frame_is_accepted():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "2", "3")
 @pytest.mark.parametrize("seed", range(12))
 def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data(seed):
     random = Random(seed)
@@ -150,6 +151,7 @@ def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("30", "31")
 @pytest.mark.parametrize("seed", range(30, 40))
 def test_single_copy_is_refused_just_after_copies_were_accepted(seed):
     cluster, copies = Machines(), {}
@@ -287,6 +289,7 @@ def restored_cluster(mode, order, history):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("order", "history"),

@@ -11,6 +11,7 @@ CHANGES = ("KEYSPACE ALTER k SHARDS 2", "KEYSPACE ALTER k REPLICATION quorum", K
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(8))
 def test_overlapping_drops_delete_no_write_that_follows_their_replies(seed):
     draw, cluster = random.Random(seed), started()

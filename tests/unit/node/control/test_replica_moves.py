@@ -90,6 +90,7 @@ def remove(cluster: Cluster, node: int) -> Outcome:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("kind", MODES)
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_removing_all_replicas_in_a_row_loses_no_data(kind: str, replicas: int) -> None:
@@ -216,6 +217,7 @@ def test_joining_node_serves_reads_throughout_the_move() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum", "chain")
 @pytest.mark.parametrize("kind", ["gossip", "quorum", "paxos", "chain"])
 def test_future_replica_proxies_until_it_is_in_the_view(kind: str) -> None:
     cluster = cluster_with(5, kind=kind)

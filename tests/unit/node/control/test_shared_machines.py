@@ -64,6 +64,7 @@ def test_database_on_all_nodes_keeps_one_replica_on_each_machine() -> None:
     assert placements(cluster, ":db1") == ["abc"]
 
 
+@pytest.mark.ci_cases("primary-backup", "quorum")
 @pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup", "quorum"])
 def test_shards_made_while_a_machine_is_down_work_and_leave_it_a_replica(replication: str) -> None:
     cluster = on_machines()
@@ -107,6 +108,7 @@ def remove(cluster: Cluster, node: int) -> None:
     assert node not in cluster.hosts[1].metadata_group.members.everyone()
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("machines", [MACHINES, "aabbccdd"])
 def test_keyspaces_get_one_replica_on_each_machine_and_survive_its_loss(machines: str) -> None:
     cluster, each = on_machines(machines, NamedMachines), machines[::2]

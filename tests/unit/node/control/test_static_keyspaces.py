@@ -274,6 +274,7 @@ def test_keyspace_configured_twice_is_rejected() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "12", "24", "36", "48")
 @pytest.mark.parametrize("after_ms", range(0, 60, 4))
 def test_each_keyspace_is_created_once_whenever_the_leader_crashes(after_ms: int) -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))

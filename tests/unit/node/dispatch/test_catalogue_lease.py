@@ -105,6 +105,7 @@ def test_lease_works_once_the_metadata_group_holds_no_keys(pair):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("50")
 @pytest.mark.parametrize("offset_ms", [25, 50, 75])
 def test_config_get_outwaits_a_lost_append_at_any_time_between_heartbeats(pair, offset_ms):
     pair[0].cluster.run(offset_ms)

@@ -161,6 +161,7 @@ def test_table_yields_the_known_commands():
     assert {form[0] for form in FORMS} >= known | {"EXPIREAT", "PEXPIREAT", "HEXPIREAT", "HPEXPIREAT"}
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
 def test_time_that_the_log_has_passed_is_rejected_and_changes_nothing(monkeypatch, role):
     check_rejections(Site(monkeypatch), role)
@@ -260,6 +261,7 @@ def test_write_that_was_on_its_way_during_the_correction_is_rejected(monkeypatch
     assert site.state() == before
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("change", ["SHARDS 2", "REPLICATION chain"])
 @pytest.mark.parametrize("write", ["SET q:k 1 PX 600000", "HSETEX q:k PX 600000 FIELDS 1 f 1"])
 @pytest.mark.parametrize("is_stored", [False, True], ids=["commands", "records"])
@@ -312,6 +314,7 @@ def test_node_whose_own_clock_is_behind_accepts_a_past_time(monkeypatch, role, r
     assert site.admin("TTL q:{a}n") == 600
 
 
+@pytest.mark.ci_cases("gateway")
 @pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
 def test_relative_ttl_in_a_script_of_one_shard_is_kept(monkeypatch, role):
     site = Site(monkeypatch)
@@ -322,6 +325,7 @@ def test_relative_ttl_in_a_script_of_one_shard_is_kept(monkeypatch, role):
         assert client("TTL q:{a}s") == 600
 
 
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("replication", ["chain", "primary-backup"])
 def test_other_modes_with_a_log_reject_it_too(monkeypatch, replication):
     check_rejections(Site(monkeypatch, replication=replication), "gateway", FORMS[:1])
@@ -378,6 +382,7 @@ def test_transaction_that_was_queued_before_the_correction_is_rejected(monkeypat
     assert site.admin("EXISTS q:{a}h q:{a}s") == 2
 
 
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("node", [1, GATEWAY])
 def test_times_inside_values_are_rejected(monkeypatch, node):
     site = Site(monkeypatch)
@@ -399,6 +404,7 @@ def test_times_inside_values_are_rejected(monkeypatch, node):
     assert (site.state(), client("HLEN q:{a}large")) == (before, 2000)
 
 
+@pytest.mark.ci_cases("paxos", "engine URL simulated://engine")
 @pytest.mark.parametrize("replication", ["paxos", "quorum", "gossip", ENGINE.removeprefix("REPLICATION ")])
 def test_mode_without_a_log_keeps_a_key_that_was_written_in_the_future(monkeypatch, replication):
     site = Site(monkeypatch, 1, replication)

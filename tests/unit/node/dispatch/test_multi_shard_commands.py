@@ -50,6 +50,7 @@ def scan(cluster: Cluster, *args: str | int, node: int = 1) -> list[bytes]:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft-3", "gossip-2")
 @pytest.mark.parametrize(("kind", "replicas"), [("raft", 3), ("raft", 1), ("paxos", 3), ("gossip", 2)])
 def test_multi_key_commands_reach_the_keys_of_every_shard(kind: str, replicas: int) -> None:
     cluster = sharded(kind, replicas)
@@ -117,6 +118,7 @@ def test_combined_reply_over_the_output_limit_is_an_error() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_large_shard_replies_are_spread_over_turns(level: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
@@ -184,6 +186,7 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: str) -> None:
     cluster = sharded(kind)
@@ -232,6 +235,7 @@ def test_connection_closes_while_large_reads_are_in_flight(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
     cluster = sharded(kind)

@@ -67,6 +67,7 @@ def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(comman
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(
     "first", ["INCR a:count", "EVAL return(1) 1 a:count", "BLPOP a:list 1", "WATCH a:count"]
 )

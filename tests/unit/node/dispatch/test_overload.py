@@ -87,6 +87,7 @@ class SlowCluster(Cluster):
         return self.finish(node, self.begin(node, commands, clients), len(commands))
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_burst_of_pipelines_outlasts_the_deadline_without_errors(mode: str, role: str) -> None:
@@ -96,6 +97,7 @@ def test_burst_of_pipelines_outlasts_the_deadline_without_errors(mode: str, role
     assert took_ms > 1.5 * DEADLINE_MS
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("mode", ["paxos", "quorum"])
 @pytest.mark.parametrize("role", ["follower", "gateway"])
 def test_leaderless_pipeline_outlasts_the_deadline_without_errors(mode: str, role: str) -> None:
@@ -108,6 +110,7 @@ def test_leaderless_pipeline_outlasts_the_deadline_without_errors(mode: str, rol
     assert took_ms > 1.5 * DEADLINE_MS
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("role", ["leader", "gateway"])
 @pytest.mark.parametrize("kind", PIPELINES)
 def test_request_waits_behind_many_single_commands(kind: str, role: str) -> None:
@@ -118,6 +121,7 @@ def test_request_waits_behind_many_single_commands(kind: str, role: str) -> None
     assert not cluster.finish(leader, others, 1)[1]
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("role", ["leader", "follower", "gateway"])
 @pytest.mark.parametrize("kind", PIPELINES)
 def test_stalled_shard_answers_whole_pipelines_within_the_deadline(kind: str, role: str) -> None:
@@ -183,6 +187,7 @@ def test_long_round_trip_keeps_batches_full() -> None:
     assert took_ms <= 22 * 200
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_costly_reads_leave_turns_to_a_light_client(level: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SlowCluster(batch=1024, delay_ms=1)

@@ -39,6 +39,7 @@ def migrate(cluster: Cluster, mode: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_created(mode: str) -> None:
     cluster = with_long_key(mode, replicas=2)
@@ -57,6 +58,7 @@ def test_a_stored_long_key_is_usable_at_holders_and_proxies_but_cannot_be_create
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["quorum", "gossip"])
 def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
     cluster = with_long_key(mode, cut=frozenset({(1, 3), (2, 3)}))
@@ -67,6 +69,7 @@ def test_a_long_key_is_repaired_on_a_replica_that_missed_it(mode: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize(("source", "target"), list(zip(MODES, [*MODES[1:], MODES[0]], strict=True)))
 def test_a_long_key_survives_a_migration(source: str, target: str) -> None:
     cluster = with_long_key(source)
@@ -83,6 +86,7 @@ def test_a_string_over_the_gossip_limit_survives_a_migration_into_gossip() -> No
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("gossip")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_long_key_is_in_a_backup(mode: str) -> None:
     backup = BackupHarness(with_long_key(mode))

@@ -30,6 +30,7 @@ def replies_to(commands, pipelined):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("lock", LOCKS_K)
 @pytest.mark.parametrize("request_text", REQUESTS)
 def test_commands_behind_a_retried_request_run_after_it(lock, request_text):

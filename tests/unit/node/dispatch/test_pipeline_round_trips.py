@@ -64,6 +64,7 @@ def repeated(text, times=12):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(("shards", "limit"), [(1, 3), (4, 5)])
 @pytest.mark.parametrize("text", [*PIPELINES, ACROSS_SHARDS])
 def test_pipeline_takes_few_round_trips(text, shards, limit):
@@ -112,6 +113,7 @@ RARE = [
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("shards", [1, 4])
 def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
     cluster = new_client(shards).cluster
@@ -140,6 +142,7 @@ def test_generated_pipelines_equal_their_commands_sent_one_by_one(shards):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("shards", [1, 4])
 def test_long_script_leaves_its_pipeline_and_everything_runs_once(shards):
     client = new_client(shards)
@@ -149,6 +152,7 @@ def test_long_script_leaves_its_pipeline_and_everything_runs_once(shards):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("shards", [1, 4])
 @pytest.mark.parametrize("crash_ms", [10, 70, 130, 190])
 def test_contending_pipelines_keep_their_order_when_the_leader_dies(shards, crash_ms):

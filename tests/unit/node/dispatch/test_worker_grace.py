@@ -58,6 +58,7 @@ def test_every_pop_and_blocking_write_has_the_flag():
             assert "takes_work" in command.flags, name
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("is_in_flight", [False, True])
 @pytest.mark.parametrize("pop", POPS)
 def test_worker_records_its_last_job_on_a_new_connection(pop, is_in_flight):
@@ -191,6 +192,7 @@ def test_pipeline_that_begins_to_run_during_the_grace_is_answered_whole():
     assert not node.host.context.closes_clients
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("greeting", ["PING", OWN_GREETING, "HELLO 3", "CONFIG SET comity-outage wait"])
 @pytest.mark.parametrize("counter", ["calls", "other:calls"])
 def test_lone_script_runs_unless_it_takes_a_job(greeting, counter):

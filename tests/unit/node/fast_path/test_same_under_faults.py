@@ -121,6 +121,7 @@ def observe(seed, voters, learners, writes_at_once, is_fast):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("5-4-0-False", "2-3-1-True")
 @pytest.mark.parametrize(
     ("seed", "voters", "learners", "writes_at_once"),
     [(5, 4, 0, False), (2, 3, 1, True), (3, 2, 1, False), (4, 3, 0, False)],

@@ -25,6 +25,7 @@ def settle(cluster, milliseconds):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_every_pair_of_commands_is_answered_promptly(node):
     cluster = Interleaved(3, ("default", "a"), {}, is_fast=True)

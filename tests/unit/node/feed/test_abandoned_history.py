@@ -72,6 +72,7 @@ def is_abandoned(cluster, cursor, options="", node=1):
     return isinstance(reply, str) and reply.startswith("BADCURSOR") and "abandoned" in reply
 
 
+@pytest.mark.ci_cases("chain")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_abandoned_cursor_is_rejected_at_every_length_of_the_new_history(mode):
     cluster = servers_with_feed(f"REPLICATION {mode}", nodes=3)
@@ -164,6 +165,7 @@ def test_cursor_of_the_most_shards_fits_the_limit():
     assert parse_cursor(cursor.encode()) == cursor
 
 
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_each_cursor_is_rejected_or_continues_exactly_and_only_a_return_rejects_it(seed):
     rng, cluster = random.Random(seed), servers_with_feed("SHARDS 2")

@@ -53,6 +53,7 @@ def test_reply_is_not_shared_with_another_protocol_or_a_user_who_has_lost_access
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("mode", ["raft", "primary-backup"])
 def test_follower_with_a_reader_learns_of_commits_at_once(mode):
     cluster, _ = cluster_with_feed(f"REPLICATION {mode} OPTION eager_commit false")

@@ -176,6 +176,7 @@ def run_workload(seed):
     assert catalogue_of(cluster).feeds["o"].handovers
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.usefixtures("state_checks")
 def test_each_change_appears_once_and_in_order_under_migrations_and_crashes(seed):

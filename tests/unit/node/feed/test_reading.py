@@ -46,6 +46,7 @@ def test_event_has_all_fields(protocol):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_every_node_reads_the_same_events_also_without_a_replica(mode):
     cluster, client = cluster_with_feed(f"REPLICATION {mode} REPLICAS 2 SHARDS 3")
@@ -143,6 +144,7 @@ def test_blocked_reader_can_be_unblocked_or_disconnected():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_cursor_survives_a_failover_and_a_restart_of_all_nodes(mode):
     cluster, client = cluster_with_feed(f"REPLICATION {mode}")

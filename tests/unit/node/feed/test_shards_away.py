@@ -32,6 +32,7 @@ def elapsed_ms(cluster, since_ns):
     return (cluster.now_ns - since_ns) // MILLISECOND_NS
 
 
+@pytest.mark.ci_cases("1", "2")
 @pytest.mark.parametrize("seed", range(8))
 def test_healthy_shards_deliver_at_once_and_the_others_lose_nothing(seed):
     rng, numbers = random.Random(seed), count(1)

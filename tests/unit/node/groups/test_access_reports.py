@@ -69,6 +69,7 @@ class Cache(Cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(
     "definition", ["", *(pytest.param(each, marks=pytest.mark.slow) for each in ("SHARDS 2", "REPLICAS 2"))]
 )
@@ -78,6 +79,7 @@ def test_lru_keeps_keys_that_are_read_away_from_the_leader(way, definition):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu"])
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_each_mode_keeps_keys_that_are_read_away_from_the_evicting_node(mode, policy):

@@ -123,6 +123,7 @@ def test_table_has_every_type():
     assert {kind.name.decode() for kind in KINDS.values()} == COLLECTIONS.keys() | READ_WHOLE | REJECTED
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("size", [20_000, pytest.param(100_000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("kind", COLLECTIONS)
 def test_few_elements_of_a_large_collection_take_few_calls_and_rows(kind, size):

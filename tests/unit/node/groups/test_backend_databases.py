@@ -48,6 +48,7 @@ def test_flushes_are_one_event_unless_the_backend_was_written_in_between(cluster
         assert log.events[-1].number == log.last_number - 1, write
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_replies_are_those_of_a_database_in_raft(cluster: BackendCluster, node: int) -> None:
     cluster.send(1, subscriber := cluster.connect(1), ("SUBSCRIBE", "news"))

@@ -60,6 +60,7 @@ def test_flush_leaves_no_rows_and_aborts_exactly_the_watches_of_its_keys(cluster
         assert watcher.pipeline("MULTI", "PING", "EXEC")[2] == (None if size else [b"PONG"])
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_delayed_page_deletes_nothing_after_the_reply(cluster, monkeypatch, node):
     client, delayed = Client(cluster, node, 1), []

@@ -53,6 +53,7 @@ def test_cutover_after_any_backend_call_is_invisible(calls):
     assert Client(cluster)("LRANGE far:jobs 0 -1") == [b"b"]
 
 
+@pytest.mark.soak_combinations("4-False")
 @pytest.mark.parametrize("is_ordered", [True, False])
 @pytest.mark.parametrize("max_rows", [4, 400])
 def test_pipeline_that_is_cut_at_large_replies_equals_one_in_raft(monkeypatch, max_rows, is_ordered):

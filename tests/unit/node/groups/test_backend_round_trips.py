@@ -59,6 +59,7 @@ WRITES = ("INCR @n", "APPEND @s #", "SET @s # GET", "SET @s # KEEPTTL", "HINCRBY
 READS = ("GET @n", "STRLEN @s", "HGET @h f", "LLEN @l", "EXISTS @n @s")
 
 
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(3))
 def test_uncontended_commands_take_no_more_calls_than_their_kind_needs(seed):
     cluster, draw = started(), random.Random(seed)
@@ -149,6 +150,7 @@ def test_cache_is_bounded(cluster, monkeypatch):
     assert [counted(cluster, f"INCR far:many{number}")[1] for number in (0, 49, 1)] == [2, 1, 2]
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("is_function", [False, True])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_loop_over_undeclared_keys_takes_few_calls(cluster, loop, is_function):

@@ -129,6 +129,7 @@ def test_commit_checks_what_was_only_read(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @NODES_WITH_AND_WITHOUT_REPLICA
 @pytest.mark.parametrize(("max_rows", "commit_count"), [(400, 1), (10, 20)])
 def test_pipelined_scripts_share_a_commit_if_it_fits(node: int, max_rows: int, commit_count: int) -> None:
@@ -243,6 +244,7 @@ def written_bytes(commits: list) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("element", ["job-%06d", "%0200d"])
 def test_push_and_pop_cost_about_the_same_on_a_long_list(element: str) -> None:
     cluster, costs = started(transaction_rows=10_000, collection_bytes=1 << 27, value_bytes=1 << 20), []

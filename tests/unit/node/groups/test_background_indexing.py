@@ -99,6 +99,7 @@ def replies_of(client):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_only_searches_wait_for_a_large_document(cluster, node, level):
@@ -112,6 +113,7 @@ def test_only_searches_wait_for_a_large_document(cluster, node, level):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_indexing_in_the_metadata_group_does_not_hold_up_the_leases_of_other_shards(cluster, node):
     client, bystander = Client(cluster), Client(cluster, node)

@@ -88,6 +88,7 @@ class Shard:
         return found.pop()
 
 
+@pytest.mark.ci_cases("chain", "primary-backup")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "primary-backup OPTION mode async"])
 def test_replica_needs_only_the_log_although_the_others_crashed_meanwhile(mode):
     shard = Shard(mode)

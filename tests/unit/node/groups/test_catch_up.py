@@ -80,6 +80,7 @@ class CatchUp:
         assert not self.stored_backlog_bytes()
 
 
+@pytest.mark.ci_cases("raft", "chain")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "primary-backup OPTION mode async"])
 def test_distant_replica_catches_up_from_a_backlog_on_disk(mode: str) -> None:
     run = CatchUp(mode)
@@ -91,6 +92,7 @@ def test_distant_replica_catches_up_from_a_backlog_on_disk(mode: str) -> None:
     run.assert_converges()
 
 
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("mode", ["chain", "primary-backup"])
 def test_clients_of_a_joining_replica_are_served_by_another(mode: str) -> None:
     run = CatchUp(mode, transfer_rate_bytes=50_000)

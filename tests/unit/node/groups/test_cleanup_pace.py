@@ -71,6 +71,7 @@ def test_expired_data_does_not_pile_up(kind):
         assert context.keys <= (2 if "fields" in kind else 3000)
 
 
+@pytest.mark.ci_cases("volatile-ttl-<lambda>-2000-True", "allkeys-lfu-<lambda>-2000-False")
 @pytest.mark.parametrize(
     ("policy", "commands_for", "keys_per_round", "through_follower"),
     [
@@ -96,6 +97,7 @@ def leaderless(mode, *commands):
     return cluster, next(each for each in cluster.hosts[1].router.replicas.values() if not each.has_log)
 
 
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
 def test_leaderless_expiry_outgrows_its_smallest_step(mode, monkeypatch):
     monkeypatch.setattr(expiry, "MIN_KEYS_PER_STEP", 1)
@@ -112,6 +114,7 @@ def test_leaderless_expiry_outgrows_its_smallest_step(mode, monkeypatch):
     assert cluster.wall_ms - min(filter(None, deadlines)) < 9000
 
 
+@pytest.mark.ci_cases("gossip")
 @pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
 def test_leaderless_eviction_outgrows_its_smallest_step(mode, monkeypatch):
     monkeypatch.setattr(eviction, "STEP_RECORDS", 16)
@@ -178,6 +181,7 @@ def test_writes_keep_their_pace_when_a_dead_replica_blocks_collection():
     assert second <= 1.1 * first
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
 def test_writes_slow_down_when_leaderless_expiry_is_at_its_limit(mode, monkeypatch):
     monkeypatch.setattr(expiry, "MAX_BYTES_PER_STEP", 1)
@@ -190,6 +194,7 @@ def test_writes_slow_down_when_leaderless_expiry_is_at_its_limit(mode, monkeypat
     assert sizes[-1] - sizes[-60] < (sizes[60] - sizes[0]) / 20, "the backlog still grows"
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_writes_slow_down_when_leaderless_eviction_is_at_its_limit(node, monkeypatch):
     monkeypatch.setattr(eviction, "STEP_RECORDS", 16)

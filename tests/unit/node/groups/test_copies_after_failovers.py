@@ -12,6 +12,7 @@ def compact(host):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_wait_confirms_exactly_the_surviving_writes_after_failovers_and_compactions(seed):
     rng, cluster, writers = random.Random(seed), cluster_with(ASYNC), {}

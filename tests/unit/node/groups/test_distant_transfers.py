@@ -92,6 +92,7 @@ def test_byzantine_replica_needs_only_the_log_although_the_others_restarted(monk
     assert cluster.log(4).machine.stats()["generation"] == generation
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize(
     "mode",
     [

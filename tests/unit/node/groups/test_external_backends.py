@@ -87,6 +87,14 @@ def test_failed_backend_write_is_indeterminate_unless_the_backend_was_unavailabl
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(
+    "transactions-raft",
+    "transactions-paxos",
+    "transactions-gossip",
+    "compare-and-set-chain",
+    "compare-and-set-quorum",
+    "compare-and-set-primary-backup",
+)
 @pytest.mark.parametrize("kind", ["raft", "chain", "paxos", "quorum", "gossip", "primary-backup"])
 def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(
     cluster: BackendCluster, kind: str
@@ -105,6 +113,7 @@ def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 def test_migration_aborts_if_the_backend_loses_a_key(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +131,7 @@ def test_migration_aborts_if_the_backend_loses_a_key(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("compare-and-set")
 def test_migration_aborts_and_names_a_key_too_large_for_the_backend(cluster: BackendCluster) -> None:
     cluster.change("ALTER far REPLICATION raft")
     cluster.ask("SETRANGE far:large 100000 x")
@@ -131,6 +141,7 @@ def test_migration_aborts_and_names_a_key_too_large_for_the_backend(cluster: Bac
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 def test_wiped_backend_is_an_error_and_not_an_empty_keyspace(cluster: BackendCluster) -> None:
     cluster.foreign.fences.clear()
     cluster.run(2100)
@@ -172,6 +183,7 @@ def test_malformed_hash_row_does_not_crash_the_node(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("compare-and-set")
 def test_pattern_too_costly_for_a_long_key_fails_only_the_command(cluster: BackendCluster) -> None:
     place = place_of(b"far:" + b"a" * 60_000)
     cluster.rows[place] = Row(place, b"junk", 99)
@@ -199,6 +211,7 @@ def test_proxied_write_between_two_fenced_listings_executes_once(cluster: Backen
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +243,7 @@ def test_partitioned_node_does_not_serve_a_dropped_keyspace(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 def test_drop_during_a_partition_leaves_other_keyspaces_of_the_backend_usable(
     cluster: BackendCluster,
 ) -> None:
@@ -244,6 +258,7 @@ def test_drop_during_a_partition_leaves_other_keyspaces_of_the_backend_usable(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: BackendCluster) -> None:
     for number in range(10):
         cluster.ask(f"SET far:{number} v PX 100")
@@ -276,6 +291,7 @@ def test_password_in_a_url_appears_in_neither_error_nor_slowlog(cluster: Backend
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("compare-and-set")
 def test_explain_in_a_transaction_leaves_the_replies_in_order(cluster: BackendCluster) -> None:
     connection = cluster.connect(1)
     cluster.send(1, connection, ("MULTI",), ("KEYSPACE", "EXPLAIN", "far"), ("EXEC",), ("PING",))

@@ -50,6 +50,7 @@ def test_bytes_that_a_write_logs_do_not_grow_with_the_collection():
     assert nodes.replica(1).key_size(b"k:set") > 20_000 * 32
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("command", [("DEL", "k:set"), ("PEXPIRE", "k:set", 5)])
 def test_deleted_or_expired_collection_leaves_nothing(count, command):

@@ -24,6 +24,7 @@ def names(numbers):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", MODES)
 def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(mode):
     nodes = Nodes(mode)
@@ -45,6 +46,7 @@ def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(m
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("mode", MODES)
 def test_keys_that_alter_brought_are_reclaimed(mode):
     nodes = Nodes("gossip" if mode == "paxos" else "paxos")
@@ -136,6 +138,7 @@ def test_a_keyspace_without_ttls_has_no_timer_and_inspects_no_write(mode):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["paxos", "quorum"])
 def test_keys_are_reclaimed_after_their_coordinator_has_died(mode):
     nodes = Nodes(mode)
@@ -156,6 +159,7 @@ def test_keys_are_reclaimed_where_the_coordinator_holds_no_copy():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("gossip")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_was_down_lists_the_current_keys(mode, monkeypatch):
     monkeypatch.setattr(key_walks, "PAGE_RECORDS", 8)
@@ -180,6 +184,7 @@ def test_a_quorum_keyspace_with_fewer_copies_than_nodes_lists_all_keys():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_node_that_has_just_joined_lists_all_keys(mode):
     nodes = Nodes(mode)
@@ -224,6 +229,7 @@ def test_flushall_at_a_node_that_was_down_empties_the_keyspace(mode):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("gossip")
 @pytest.mark.parametrize("mode", MODES)
 def test_a_sharded_keyspace_lists_and_reclaims_at_a_node_that_was_down(mode):
     nodes = Nodes(mode, "SHARDS", 2)

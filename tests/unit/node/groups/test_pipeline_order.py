@@ -110,6 +110,7 @@ def with_distant_replica(mode: str) -> Cluster:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paxos-3")
 @pytest.mark.parametrize(("mode", "node"), [("quorum", 1), ("paxos", 3), ("paxos SHARDS 2", 1)])
 def test_long_pipeline_succeeds_without_a_long_silence(mode: str, node: int) -> None:
     client, replies = Client(with_distant_replica(mode), node), []
@@ -120,6 +121,7 @@ def test_long_pipeline_succeeds_without_a_long_silence(mode: str, node: int) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("node", [1, 3])
 def test_only_multi_key_commands_and_clients_that_ask_do_not_wait_for_each_key(node: int) -> None:
     client = Client(with_distant_replica("paxos SHARDS 2"), node)

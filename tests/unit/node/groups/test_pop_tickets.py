@@ -56,6 +56,7 @@ def reconnect_after_others_forget(cluster, node):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("node", [MEMBER, GATEWAY])
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_pop_that_commits_while_its_node_is_cut_off_returns_its_job(mode, node):
@@ -71,6 +72,7 @@ def test_pop_that_commits_while_its_node_is_cut_off_returns_its_job(mode, node):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4-SHARDS 2-True", "3-REPLICATION chain-True", "3-NODES 1,2,4-False")
 @pytest.mark.parametrize(
     ("node", "change", "commits"),
     [
@@ -140,6 +142,7 @@ def test_pop_replaces_an_evicted_channel():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("node", [MEMBER, GATEWAY])
 def test_large_job_of_a_worker_that_has_left_does_not_block_later_pops(node):
     cluster = queue_cluster("raft")

@@ -112,6 +112,7 @@ class Process:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_survivors_of_churn_and_failed_calls_know_exactly_each_other(seed):
     rng = random.Random(seed)

@@ -105,6 +105,7 @@ lost_messages = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.soak_combinations
 @lost_messages
 @pytest.mark.parametrize("fault", ["kill", "isolate"])
 @pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup"])

@@ -11,6 +11,7 @@ from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("replication", ["raft", "chain"])
 def test_proxied_increment_executes_once_when_a_replica_crashes(replication: str) -> None:
     cluster = Cluster(5)

@@ -99,6 +99,7 @@ def is_briefly_cut_off(cluster: IdleCluster, node: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(
     "happens", [writes, reads, transfers_leadership, restarts, is_cut_off, is_briefly_cut_off]
 )

@@ -68,6 +68,7 @@ def key_on(nodes, *first):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("OPTION n 1", "REPLICAS 1 PARTITION hash SHARDS 3")
 @pytest.mark.parametrize("options", ["", "OPTION n 1", SLOPPY, "REPLICAS 1 PARTITION hash SHARDS 3"])
 def test_write_supersedes_exactly_what_its_connection_has_read(options):
     cluster, random, keys = start(f"{options} {SIBLINGS}"), SeededRng(1, "siblings"), ["k:a", "k:b", "k:c"]
@@ -196,6 +197,7 @@ def test_fallback_node_does_not_make_a_key_absent():
     assert client(cluster, 4)(f"MGET {near} {far}") == [None, None]
 
 
+@pytest.mark.ci_cases("REPLICAS 2 NODES 2,3 PARTITION hash SHARDS 2")
 @pytest.mark.parametrize("options", ["", "REPLICAS 2 NODES 2,3 PARTITION hash SHARDS 2"])
 @pytest.mark.slow
 def test_flush_removes_unread_siblings_and_those_behind_a_tombstone(options):

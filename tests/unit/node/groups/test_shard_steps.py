@@ -84,6 +84,7 @@ def test_mutant_of_a_shared_rule_breaks_the_steps(monkeypatch, name):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "3")
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.usefixtures("state_checks")
 def test_each_write_takes_effect_once_under_faults(seed):
@@ -127,6 +128,7 @@ def test_membership_changes_finish_between_writes():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("1", "2")
 @pytest.mark.parametrize("seed", range(4))
 def test_reads_are_current_while_leaders_and_members_change(seed):
     cluster, rng = Shard(False, bool(seed & 1), 5, lease_reads=bool(seed & 2)), random.Random(seed)

@@ -75,6 +75,7 @@ def test_commands_behind_a_batch_in_flight_leave_together() -> None:
     assert cluster.relays == [(LEADER, CLIENTS), (LEADER, 3)]
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("lost", [messages.KIND_RELAY, messages.KIND_RELAYED], ids=["request", "reply"])
 @pytest.mark.parametrize("fault", ["kill", "reshard"])
 def test_shared_writes_run_once(fault: str, lost: int, monkeypatch: pytest.MonkeyPatch) -> None:

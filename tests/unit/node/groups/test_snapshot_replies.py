@@ -12,6 +12,7 @@ SHORT_LOG = NodeLimits(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain"])
 def test_write_that_a_snapshot_overtakes_gets_its_reply(mode):
     cluster = started(bounds=SHORT_LOG)

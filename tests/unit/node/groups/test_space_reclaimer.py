@@ -91,6 +91,7 @@ def test_flushall_frees_the_tables_and_the_wal(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("chain", "quorum")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_deleting_half_of_the_keys_and_then_the_keyspace_frees_their_space(
     cluster: Cluster, mode: str
@@ -108,6 +109,7 @@ def test_deleting_half_of_the_keys_and_then_the_keyspace_frees_their_space(
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: Cluster, mode: str) -> None:
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 1)

@@ -81,6 +81,7 @@ def test_one_byzantine_replica_answers_an_ordinary_client():
     assert read_at_one_node(client, b"vault:s", "XPENDING vault:s g - + 1")[0][0][2] >= 200
 
 
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("node", [2, GATEWAY])
 def test_long_poll_between_writes_runs_at_one_node_and_in_order(monkeypatch, node):
     cluster = Queues()
@@ -93,6 +94,7 @@ def test_long_poll_between_writes_runs_at_one_node_and_in_order(monkeypatch, nod
     assert [reply[0][0] for reply in replies[1::2]] == [b"2-0", b"3-0"]
 
 
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("mode", MODES[:3])
 def test_polls_in_flight_outlast_their_leader(mode):
     cluster = Queues(1, mode, deadline_ms=9000)

@@ -140,6 +140,7 @@ def test_follower_that_is_far_behind_does_not_slow_the_others():
     assert not cluster.errors
 
 
+@pytest.mark.ci_cases("gossip", "chain")
 @pytest.mark.parametrize("mode", ["quorum", "paxos", "gossip", "chain"])
 def test_slow_compactions_slow_the_writers_in_other_modes(mode):
     cluster = SlowCluster(3)

@@ -69,6 +69,7 @@ def test_functions_are_replicated_and_survive_restart_dump_and_restore(cluster: 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("allkeys-lru", "allkeys-lfu")
 @pytest.mark.parametrize(
     "policy", ["allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl", "volatile-lru"]
 )

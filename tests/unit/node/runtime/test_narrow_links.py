@@ -32,6 +32,7 @@ def lost_leaders(cluster: NarrowCluster) -> int:
     return sum(host.metrics.leaders_lost for host in cluster.hosts.values())
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("round_trip_ms", [2, 200])
 @pytest.mark.parametrize(
     ("mode", "copies"),
@@ -80,6 +81,7 @@ def test_large_value_delays_neither_reads_nor_other_groups() -> None:
         assert cluster.call(follower, ("SET", "k:b", 1), within_ms=120) == OK
 
 
+@pytest.mark.ci_cases("30000")
 @pytest.mark.parametrize("size", [10, 30_000])
 def test_small_read_at_a_gateway_passes_the_large_replies_of_its_shard(size: int) -> None:
     cluster, _, _ = started("raft", 4)
@@ -140,6 +142,7 @@ def test_catch_up_from_the_log_fills_a_long_link() -> None:
     assert 12 * MB < cluster.carried_bytes < 13 * MB
 
 
+@pytest.mark.ci_cases("raft", "paxos")
 @pytest.mark.parametrize("mode", ["raft", "chain", "paxos", "quorum", "gossip"])
 def test_value_is_sent_again_after_parts_were_lost(mode: str) -> None:
     cluster, _, _ = started(mode)

@@ -106,6 +106,7 @@ def test_json_values_are_typed_and_dialect_3_shows_all_matches():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4")
 def test_fuzzed_command_gets_no_internal_error(shop):
     rng, pool = random.Random(1), [*" ".join(REPLIES).split(), "", "-1", "$", "WITHCURSOR", str(2**63 - 1)]
     for _ in range(300):

@@ -184,6 +184,7 @@ def test_flush_keeps_the_indexes_of_the_keyspaces_that_it_spares():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("command", ["FLUSHDB", "FT.DROPINDEX i DD"])
 @pytest.mark.parametrize("setup", [[], ["KEYSPACE ALTER default SHARDS 2"]])
 def test_backup_has_the_documents_and_the_index_from_just_before_the_command(command, setup):

@@ -40,6 +40,7 @@ def transfer(number):
     return ["MULTI", *changes, "EXEC"]
 
 
+@pytest.mark.ci_cases("SHARDS 3 REPLICAS 1", "SHARDS 2 REPLICAS 2")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_queries_see_whole_transactions_and_neither_they_nor_the_writers_starve(layout):
     cluster, _ = bank(layout)

@@ -42,6 +42,7 @@ def failures(client):
     return info[info.index(b"hash_indexing_failures") + 1]
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("limit", LIMITS)
 @pytest.mark.parametrize("setup", [(), ("KEYSPACE CREATE o SHARDS 2",)])
 def test_queries_give_what_they_would_without_the_limit_also_after_a_restart(limit, setup, monkeypatch):

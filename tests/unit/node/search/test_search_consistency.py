@@ -34,6 +34,7 @@ def nodes_of(cluster, keyspace="o"):
     return [group.nodes[0] for group in cluster.hosts[1].metadata_group.catalogue.groups_of(keyspace)]
 
 
+@pytest.mark.ci_cases("", "SHARDS 3 REPLICAS 1")
 @pytest.mark.parametrize(
     "options", ["", "SHARDS 3 REPLICAS 1", "REPLICATION chain", "REPLICATION primary-backup"]
 )
@@ -72,6 +73,7 @@ def test_isolated_node_answers_only_weak_searches():
     assert found(client) == keys(range(2))
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("options", ["", "SHARDS 3 REPLICAS 1"])
 def test_session_search_waits_for_the_writes_of_its_token(options):
     cluster, _ = cluster_with_index(f"KEYSPACE CREATE o {options}")

@@ -136,6 +136,7 @@ def alerting(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, An
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("alerting", [0, 3], indirect=True)
 def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster, list[Any]]) -> None:
     cluster, notifications = alerting

@@ -106,6 +106,7 @@ def test_unknown_outcome_has_the_reason_of_the_backend(monkeypatch):
     assert cluster.hosts[GATEWAY].clients.connections[client.connection].closing
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("removal", ["LTRIM q:done 0 9", "DEL q:done", "PEXPIRE q:done 1", "SET q:done 1"])
 @pytest.mark.parametrize("is_divided", [True, False])
 def test_large_collection_is_named_until_any_node_shrinks_it(removal, is_divided):

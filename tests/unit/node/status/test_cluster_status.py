@@ -133,6 +133,7 @@ def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("replication", ["raft", "primary-backup", "chain"])
 def test_dead_leader_lags_by_the_entries_since_the_failover(cluster: Cluster, replication: str) -> None:
     create = ("KEYSPACE", "CREATE", "carts", "REPLICATION", replication)

@@ -75,6 +75,7 @@ def follower(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("mode", LOG_MODES)
 @pytest.mark.parametrize("leads", [False, True])
 def test_cut_off_node_tells_every_kind_of_waiting_client(mode, leads):
@@ -101,6 +102,7 @@ def test_cut_off_node_tells_every_kind_of_waiting_client(mode, leads):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(("mode", "replicas"), [("raft", 1), ("chain", 1), ("paxos", 3)])
 @pytest.mark.parametrize("command", ["BLPOP q:l 0", "BZPOPMIN q:z 0"])
 def test_polling_client_of_a_cut_off_node_gets_an_error(mode, replicas, command):
@@ -145,6 +147,7 @@ def test_replica_that_hears_its_leader_but_applies_nothing_is_reported(monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "chain")
 @pytest.mark.parametrize("mode", LOG_MODES)
 def test_failover_disturbs_nobody(mode):
     cluster = cluster_with(mode)
@@ -248,6 +251,7 @@ def test_snapshot_of_a_source_disconnects_the_subscribers_of_keys_that_have_left
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("mode", LOG_MODES)
 @pytest.mark.parametrize("withdraws", [False, True])
 def test_interrupted_pop_that_is_in_the_log_is_reported_as_indeterminate(mode, withdraws, monkeypatch):

@@ -11,6 +11,7 @@ from comity.node.status import key_counts
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("replication", ["gossip", "quorum"])
 def test_key_counts_stay_while_a_replica_is_down(replication, monkeypatch):
     monkeypatch.setattr(key_counts, "SAMPLED_KEYS", 60)

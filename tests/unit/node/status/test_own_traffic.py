@@ -54,6 +54,7 @@ def browse(client):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("SHARDS 3", "REPLICATION quorum")
 @pytest.mark.parametrize("options", KEYSPACES)
 def test_key_browser_changes_no_figure_but_an_application_changes_all(options):
     figures = Figures(options)

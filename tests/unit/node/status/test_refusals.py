@@ -192,6 +192,7 @@ def test_cache_at_maxmemory_is_healthy_while_it_can_evict(policy, ttl, evicts):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "primary-backup")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "raft SHARDS 2"])
 def test_full_keyspace_is_known_without_a_replica_and_delays_no_change(mode):
     cluster = started()

@@ -76,6 +76,7 @@ def with_bad_node_3(fault, outage="error"):
     return cluster
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("outage", ["error", "wait"])
 @pytest.mark.parametrize("fault", [*ADVICE, damaged_replica])
 def test_client_is_sent_to_another_node_at_once(fault, outage):

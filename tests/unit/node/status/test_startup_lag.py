@@ -84,6 +84,7 @@ def miss_writes(cluster, node, place, rng):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "3", "4", "7", "8", "11", "12", "15")
 @pytest.mark.parametrize("seed", range(2 * len(PLACES)))
 def test_any_other_node_may_stop_once_a_restarted_one_is_ready(seed):
     rng, place, by_snapshot = random.Random(seed), PLACES[seed // 2], seed % 2
@@ -164,6 +165,7 @@ def test_idle_cluster_is_ready_soon_after_a_cold_start_and_with_a_node_that_stor
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
 def test_shard_without_its_other_replica_keeps_no_node_unready(mode):
     cluster = started(Cluster(), f"KEYSPACE CREATE k REPLICATION {mode} REPLICAS 2 NODES 2,3")

@@ -169,6 +169,7 @@ def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(("depth", "trace_one_in"), [(16, 0), (300, 1000), (20, 100)])
 @pytest.mark.parametrize("other", [("GET",), ("OBJECT", "ENCODING"), ("INCR",), ("EVAL", "return 1", "1")])
 def test_hot_keys_do_not_favour_a_position_in_the_pipeline(depth, trace_one_in, other):

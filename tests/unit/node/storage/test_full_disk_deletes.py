@@ -35,6 +35,7 @@ def reply_codes(cluster: Cluster, node: int, *commands: tuple[str | int, ...]) -
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("layout", [(), ("REPLICAS", 1, "SHARDS", 3)], ids=["local", "sharded"])
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_deletions_succeed_and_additions_fail_in_every_mode(mode: str, layout: tuple[str | int, ...]) -> None:

@@ -20,6 +20,7 @@ def cluster_with(kind: str, bounds: NodeLimits | None = None) -> tuple[Cluster, 
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     cluster, victim, other = cluster_with(kind, NodeLimits(unwritten_bytes=50_000))
@@ -34,6 +35,7 @@ def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("kind", ["chain", "primary-backup"])
 def test_replica_with_a_full_disk_is_removed_from_the_view(kind: str) -> None:
     cluster, victim, other = cluster_with(kind)

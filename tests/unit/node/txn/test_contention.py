@@ -85,6 +85,7 @@ def test_time_in_an_advancing_queue_does_not_count(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("node", [1, GATEWAY])
 def test_script_is_not_starved_by_ordinary_writes(node):
     cluster = sharded(10)
@@ -97,6 +98,7 @@ def test_script_is_not_starved_by_ordinary_writes(node):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("node", [1, GATEWAY])
 def test_scripts_on_the_same_keys_share_a_commit_but_not_their_failures(node):
     cluster = sharded()
@@ -115,6 +117,7 @@ def test_scripts_on_the_same_keys_share_a_commit_but_not_their_failures(node):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("node", [1, GATEWAY])
 @pytest.mark.parametrize(
     "step", ["redis.call('HINCRBY', KEYS[1], i, 1)", "redis.call('HGET', KEYS[1], i) + 1"]

@@ -209,6 +209,7 @@ return redis.call('INCRBY', KEYS[2], ARGV[1])
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_script_accesses_declared_and_undeclared_keys_across_keyspaces(node: int) -> None:
     cluster = cluster_of(*NAMES)

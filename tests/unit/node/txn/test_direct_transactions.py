@@ -79,6 +79,7 @@ def run_clients(seed, keyspaces, node):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize(("keyspaces", "node"), [(("default",), 1), (("default", "other"), 2)])
 @pytest.mark.usefixtures("state_checks")
 def test_random_clients_observe_the_same_on_both_paths(monkeypatch, keyspaces, node):

@@ -105,6 +105,9 @@ def outcome(client, words, pipeline):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(
+    "raft-alone", "raft-multi", "raft-split multi", "raft-script", "raft-once", "raft-multi once"
+)
 @pytest.mark.parametrize(
     ("mode", "way"),
     [

@@ -51,6 +51,7 @@ def begin(client, commands):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("ttl", EXPIRE)
 @pytest.mark.parametrize("form", FORMS)
 def test_nobody_sees_the_expiry_before_the_transaction_is_decided(form, ttl):

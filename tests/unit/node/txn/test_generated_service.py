@@ -77,6 +77,7 @@ def test_long_script_among_expiring_keys_commits_once_and_no_node_spins(seed):
         assert client("GET vault:sum") == b"%d" % total
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_long_read_only_transaction_ends_like_a_short_one_beside_a_script(seed, monkeypatch):
     monkeypatch.setattr(on_view, "MIN_COMMANDS", 6)
@@ -107,6 +108,7 @@ def test_long_read_only_transaction_ends_like_a_short_one_beside_a_script(seed, 
                 assert [short, long] == [[b"1"] * length for length in lengths]
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_scan_limit_of_a_request_rises_with_the_element_setting_and_never_falls(seed):
     rng, base, size = random.Random(seed), 1000, 100

@@ -73,6 +73,7 @@ def holds(monkeypatch):
     return found
 
 
+@pytest.mark.ci_cases("SHARDS 2 REPLICAS 2")
 @pytest.mark.parametrize("layout", ["SHARDS 3", "SHARDS 3 REPLICAS 1", "SHARDS 2 REPLICAS 2"])
 def test_counts_are_exact_under_steady_renames_which_keep_most_of_their_pace(layout):
     def renames_in_a_second(is_counting):

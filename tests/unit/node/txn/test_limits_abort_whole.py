@@ -69,6 +69,7 @@ def test_entry_of_the_previous_format_keeps_its_other_writes(name):
     assert (count, str(error)[:3]) == (1, "ERR")
 
 
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("shards", [1, 4])
 def test_limit_in_a_plain_pipeline_fails_only_its_command(shards):
     first, error, second = prepared(shards=shards).pipeline("INCR count", LIMITED["bit"], "INCR count")

@@ -47,6 +47,7 @@ def race(cluster, commands, turns):
     return replies
 
 
+@pytest.mark.ci_cases("REPLICAS 1")
 @pytest.mark.parametrize("layout", ["", "REPLICAS 1", "REPLICATION chain"])
 def test_contended_commands_treat_all_keys_alike_and_never_fail(layout):
     cluster, _ = sharded(layout)
@@ -87,6 +88,7 @@ def test_repeated_keys_count_as_in_redis_and_a_pipeline_keeps_its_order():
     assert client.pipeline(*commands) == [OK, ONES * 2, 16, 8, OK, [b"2", *[None] * 7]]
 
 
+@pytest.mark.ci_cases("REPLICATION quorum")
 @pytest.mark.parametrize("layout", ["REPLICATION paxos", "REPLICATION quorum"])
 def test_modes_without_transactions_run_the_parts(layout):
     _, client = sharded(layout)
@@ -113,6 +115,7 @@ def test_documents_are_read_at_one_instant():
     assert all(len(each) == len(KEYS) and len(set(each)) == 1 for replies in reads for each in replies)
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("beside", [None, "REPLICATION gossip"])
 @pytest.mark.parametrize("read", [["KEYS", "*"], ["JSON.MGET", *KEYS, "$"]], ids=lambda read: read[0])
 def test_key_that_is_renamed_during_a_read_is_found_once(read, beside):
@@ -198,6 +201,7 @@ def lose_a_shard(cluster, client, in_flight=()):
     return by_loss[True], by_loss[False]
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("layout", ["REPLICAS 1", "REPLICAS 2"])
 def test_removal_locks_no_keys_while_one_of_its_shards_is_down(layout):
     cluster, client = sharded(layout)

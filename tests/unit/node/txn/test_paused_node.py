@@ -168,6 +168,7 @@ def test_each_reply_agrees_with_the_data(monkeypatch, layout, event):
         assert [*map(int, first + second)] in possible, (case.commands, found)
 
 
+@pytest.mark.ci_cases("SHARDS 2")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_form_fails_at_its_deadline(monkeypatch, layout):
     monkeypatch.setattr(on_view, "MIN_COMMANDS", 4)
@@ -185,6 +186,7 @@ def test_every_form_fails_at_its_deadline(monkeypatch, layout):
         assert replies[-1].startswith(("CLUSTERDOWN", "TRYAGAIN", "INDETERMINATE", "EXECABORT"))
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("event", [swap, migrate])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_changed_watch_aborts_although_the_new_group_has_the_watched_version(monkeypatch, layout, event):

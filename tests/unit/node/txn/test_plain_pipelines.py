@@ -70,6 +70,7 @@ def before_outcomes(monkeypatch, action):
     monkeypatch.setattr(TxnCoordinator, "_on_decided", act)
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("repeats", [1, 5])
 @pytest.mark.parametrize("has_ids", [False, True])
 def test_write_does_not_overtake_one_for_a_slow_shard(repeats, has_ids):
@@ -143,6 +144,7 @@ def test_slow_coordinator_fails_no_command(monkeypatch):
     assert client.receive(6) == [1, 1, 2, 2, 3, 3]
 
 
+@pytest.mark.ci_cases("REPLICAS 1")
 @pytest.mark.parametrize("layout", ["", "REPLICAS 1", "REPLICATION chain"])
 def test_contending_pipelines_see_each_other_in_order_and_never_fail(layout):
     cluster, _ = sharded(layout)

@@ -148,6 +148,7 @@ def test_resent_prepare_may_have_voted_in_a_group_that_is_gone(retried, reply):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("chain")
 @pytest.mark.parametrize("mode", ["raft", "chain"])
 def test_lagging_new_leader_of_a_migrated_shard_keeps_an_outcome(monkeypatch, mode):
     cluster, _, source = with_movable_keyspaces(mode)

@@ -67,6 +67,7 @@ def run_clients(cluster, nodes, request, each):
     pytest.fail("the clients still wait")
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize(
     ("kind", "has_id"), [*[(kind, False) for kind in KINDS], ("del", True), ("mset", True), ("multi", True)]
@@ -85,6 +86,7 @@ def test_clients_on_the_same_keys_share_commits(nodes, kind, has_id):
         assert sum(int(value or 0) for value in Client(cluster)(["MGET", *HOT])) == 10 * len(results)
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("kind", ["del", "mset", "multi"])
 @pytest.mark.parametrize("is_answered", [False, True], ids=["concurrent", "later"])
 @pytest.mark.usefixtures("state_checks")
@@ -124,6 +126,7 @@ def test_request_ids_share_a_commit_once_all_nodes_support_that(newest, expected
     assert [client.pipeline(*commands)[-1] for client, commands in requests] == replies
 
 
+@pytest.mark.ci_cases("gateway")
 @pytest.mark.parametrize("node", [1, 4], ids=["replica", "gateway"])
 def test_watchers_share_a_commit_and_each_gets_its_own_result(node):
     cluster = sharded(4, "NODES 1,2,3")

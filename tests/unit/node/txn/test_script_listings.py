@@ -56,6 +56,7 @@ def _empty(cluster):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @each_command
 @pytest.mark.parametrize("database", [0, SHARDED, REMOTE])
 @pytest.mark.parametrize("in_transaction", [False, True])
@@ -162,6 +163,7 @@ def scan_pages(overlay, *options):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.usefixtures("state_checks")
 def test_scan_loop_among_its_own_writes_is_validated_as_one_listing(seed):

@@ -60,6 +60,7 @@ def test_batch_logs_merged_writes_unless_notifications_are_on(cluster, monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("primary-backup")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_merged_writes_reach_every_replica_after_an_alter_and_a_restart(cluster, mode, monkeypatch):
     logged = []

@@ -103,6 +103,7 @@ def stopped_in(mode, shards=1, is_function=False):
     raise AssertionError("the script does not stop the time")
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize(("mode", "shards"), [("chain", 1), ("primary-backup", 2)])
 def test_function_finishes_in_other_modes_and_no_node_shows_an_expired_key(mode, shards):
     cluster, leader, client = stopped_in(mode, shards, is_function=True)

@@ -96,6 +96,7 @@ def test_watch_aborts_only_if_a_field_expires_after_it(client):
             assert reply is None if expires else isinstance(reply, list), command
 
 
+@pytest.mark.ci_cases("across shards")
 def test_scripts_keep_committing_while_data_expires_steadily(client):
     fill(client, 8)
     for done in range(1, 9):
@@ -109,12 +110,14 @@ def fill_large(client):
     client(["HSET", "a:hash", *[word for number in range(500) for word in (f"f{number}", "v" * 100)]])
 
 
+@pytest.mark.ci_cases("across shards")
 def test_script_commits_on_a_large_hash_with_an_expired_field(client):
     fill_large(client)
     expire_one(client.cluster)
     assert client(script("HSET a:hash new v", KEYS, "INCR b:data")) == [1, [b"a:key2"], 1]
 
 
+@pytest.mark.soak_after_first
 def test_expired_field_of_a_large_hash_is_missing_for_scripts_and_commands(client):
     fill_large(client)
     expire_one(client.cluster)
@@ -127,6 +130,7 @@ def test_expired_field_of_a_large_hash_is_missing_for_scripts_and_commands(clien
     assert client.pipeline("RENAME a:hash b:hash", "HEXISTS b:hash 2", "HLEN b:hash") == [OK, 0, 501]
 
 
+@pytest.mark.ci_cases("across shards")
 def test_renamed_hash_keeps_only_its_unexpired_fields(client):
     fill(client)
     expire_one(client.cluster)

@@ -91,6 +91,7 @@ def generated_requests(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_replies_to_a_pipeline_do_not_depend_on_the_budget(node):
     tight = filled_cluster(TIGHT)

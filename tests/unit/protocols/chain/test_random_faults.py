@@ -8,6 +8,7 @@ from tests.unit.protocols.chain.scenarios import SCENARIOS
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(7, 12))
 def test_chain_is_linearizable_and_recovers_under_random_faults(seed: int) -> None:
     """`test_fault_runs_cover_key_messages_and_events` runs the earlier seeds."""

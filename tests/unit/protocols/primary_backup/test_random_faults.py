@@ -8,6 +8,7 @@ BATCH = 5
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
 def test_sync_group_is_linearizable_and_lossless_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):
@@ -17,6 +18,7 @@ def test_sync_group_is_linearizable_and_lossless_under_random_faults(first: int)
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
 def test_lease_reads_are_linearizable_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):

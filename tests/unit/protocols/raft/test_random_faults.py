@@ -13,6 +13,7 @@ BATCH = 20
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "40")
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
 def test_raft_is_safe_and_recovers_under_random_faults(first: int) -> None:
     for seed in range(first, first + BATCH):

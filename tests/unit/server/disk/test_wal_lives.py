@@ -107,6 +107,7 @@ class Life:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(4))
 def test_recovery_finds_every_acknowledged_frame(tmp_path, seed):
     life = Life(tmp_path, random.Random(seed))

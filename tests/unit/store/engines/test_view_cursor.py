@@ -25,6 +25,7 @@ def churn(engine, model, rng):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(8))
 def test_view_that_gives_up_often_agrees_with_a_dictionary(tmp_path, monkeypatch, seed):
     monkeypatch.setattr("comity.store.engines.view_cursor.MAX_SKIPPED_RECORDS", 1 + 3 * seed)

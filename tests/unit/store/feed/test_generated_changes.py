@@ -82,6 +82,7 @@ def check(seed, entry_count):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2", "3", "4", "5", "6", "7")
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
 )

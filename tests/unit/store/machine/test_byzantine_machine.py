@@ -41,6 +41,7 @@ def copy_of(machine: ByzantineStateMachine) -> ByzantineStateMachine:
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.ci_cases("0", "1", "2", "113")
 @pytest.mark.parametrize("seed", [*range(20), 113])
 def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(seed: int) -> None:
     rng = random.Random(seed)

@@ -36,6 +36,7 @@ def write(replica, rng):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("cache_bytes", [300, 20_000, 1 << 20])
 @pytest.mark.parametrize("seed", range(3))
 def test_reply_is_unaffected_by_later_writes_and_flushes(seed, cache_bytes):

@@ -177,6 +177,7 @@ def damaged(rng, key, record):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(4))
 def test_random_damage_to_any_record_is_noticed(seed):
     rng = random.Random(seed)

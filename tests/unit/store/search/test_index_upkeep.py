@@ -186,6 +186,7 @@ def stored_digest(replica):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize(
     "seed",
     [0, *(pytest.param(n, marks=pytest.mark.slow if n < 12 else pytest.mark.soak) for n in range(1, 200))],

@@ -72,6 +72,7 @@ def random_document(rng, key):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_scores_ignore_shards_and_what_is_deleted_expired_or_migrated(seed):
     rng = random.Random(seed)

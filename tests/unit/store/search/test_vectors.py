@@ -188,6 +188,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2", "3", "4", "5")
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize(
     "seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 36)]]

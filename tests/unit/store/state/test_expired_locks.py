@@ -60,6 +60,7 @@ def fill(shard, rng):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(4))
 def test_random_reads_wait_as_the_model_says_in_every_format(seed):
     rng = random.Random(seed)

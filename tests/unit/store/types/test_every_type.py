@@ -122,6 +122,7 @@ def test_every_type_has_a_sample_of_that_type():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paged strings")
 def test_dump_and_restore_keep_every_type(samples):
     for name in TYPE_BY_NAME:
         dump = samples.do("DUMP", f"k:{name}")
@@ -131,6 +132,7 @@ def test_dump_and_restore_keep_every_type(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("flavor", Flavor)
 @pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["large values", "small values"])
 def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_bytes):
@@ -155,6 +157,7 @@ def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paged strings")
 def test_live_import_keeps_every_type_that_has_a_reader(samples):
     for each in TYPES:
         if each.source_reader:
@@ -164,6 +167,7 @@ def test_live_import_keeps_every_type_that_has_a_reader(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paged strings")
 def test_migration_keeps_every_type(samples):
     samples.do("KEYSPACE", "ALTER", "k", "REPLICATION", "chain", "SHARDS", 2)
     run_until_settled(samples.backup.cluster, within_ms=10_000)
@@ -172,6 +176,7 @@ def test_migration_keeps_every_type(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("paged strings")
 def test_backup_restored_under_another_name_keeps_every_type(samples):
     restore_as(samples.backup.cluster, samples.backup.image(samples.backup.moment()), "k", "copy")
     assert samples.contents("copy") == samples.wanted

@@ -196,6 +196,7 @@ def _change(rng, run):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_edits_alone_keep_a_standby_equal_and_ahead(monkeypatch, seed):
     monkeypatch.setattr(versions, "STEP_NAMES", 4)

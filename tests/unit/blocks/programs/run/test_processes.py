@@ -227,6 +227,7 @@ def test_simulated_client_shares_the_fault_of_its_process(fault):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("fault", ["pause", "cut_off", "kill"])
 @pytest.mark.parametrize("by_url", [False, True])
 def test_synchronous_lock_and_election_pass_on_after_a_fault_of_their_process(by_url, fault, monkeypatch):

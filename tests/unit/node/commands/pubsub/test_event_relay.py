@@ -67,6 +67,7 @@ class Listening:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
 def test_events_continue_through_lost_messages_and_a_crash(mode):
     setup, rng, expected = Listening(f"REPLICATION {mode}"), random.Random(1), []
@@ -199,6 +200,7 @@ def test_subscription_that_begins_during_a_freeze_continues_when_it_is_lifted(mo
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize(("replicas", "outage"), [(3, "cut off"), (5, "cut off"), (5, "late")])
 @pytest.mark.parametrize(
     ("step", "stage"), [("cut_over", migrations.FROZEN), ("finish", migrations.CLEARING), (None, None)]

@@ -236,6 +236,7 @@ class DistantNodes(Network):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("600")
 @pytest.mark.parametrize("round_trip_ms", [400, 600])
 def test_distant_subscriber_gets_every_message(round_trip_ms):
     cluster = settled_cluster(DistantNodes(3))

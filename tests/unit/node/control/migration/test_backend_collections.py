@@ -70,6 +70,7 @@ WRITE_AND_READS = {
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("list", "hash", "zset", "json")
 @pytest.mark.parametrize("kind", WRITE_AND_READS)
 def test_large_value_moves_there_and_back_while_it_is_written(
     kind: str, monkeypatch: pytest.MonkeyPatch

@@ -18,6 +18,7 @@ OK = b"+OK\r\n"
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("raft", "quorum")
 @pytest.mark.parametrize("kind", MODES)
 def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> None:
     cluster = Cluster(3)

@@ -143,6 +143,7 @@ def test_last_writes_of_a_replica_are_copied_even_if_it_loses_track_of_them(even
     assert (f"node {node} lost track" in str(cluster.notes)) == (event != "burst")
 
 
+@pytest.mark.ci_cases("gossip", "quorum")
 @pytest.mark.parametrize("mode", ["gossip", "quorum", WEAK, f"{WEAK} OPTION sloppy true"])
 def test_only_force_skips_a_dead_replica_and_it_keeps_the_writes_of_all_others(mode):
     cluster = started(kind=Leaderless).create(mode)

@@ -28,6 +28,7 @@ def has_job(replies):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @at_any_node
 @pytest.mark.parametrize("filled", "ab")
 @pytest.mark.parametrize(
@@ -60,6 +61,7 @@ def test_command_waits_quietly_across_shards_and_wakes_at_once(sharded, node, fi
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @at_any_node
 def test_earlier_keys_have_priority(sharded, node):
     worker = sharded.worker(node, "BLPOP {a} {b} {c} 0")
@@ -70,6 +72,7 @@ def test_earlier_keys_have_priority(sharded, node):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @at_any_node
 @pytest.mark.parametrize(
     ("command", "error"),
@@ -87,6 +90,7 @@ def test_invalid_command_fails_across_shards(sharded, node, command, error):
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("command", ["BRPOP {a} {b} 0", "BLMOVE {b} {c} LEFT LEFT 0"])
 def test_competing_workers_get_each_job_once(sharded, command):
     random, jobs = Random(1), [b"%02d" % at for at in range(12)]
@@ -223,6 +227,7 @@ def popping_in_an_outage(node, shards=1):
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("node", ["leader", "follower", "no replica"])
 def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):

@@ -148,6 +148,7 @@ def replies_to(cluster, client):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("node", [1, 2])
 def test_returning_workers_are_served_in_arrival_order(node):
     cluster, rng, taken = LanCluster(), random.Random(node), 0

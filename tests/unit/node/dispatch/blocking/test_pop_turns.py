@@ -76,6 +76,7 @@ def test_every_blocking_command_that_takes_work_is_covered():
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("pop", PUSHES)
 def test_nodes_get_equal_shares_without_delay(pop, protocol):
@@ -160,6 +161,7 @@ def test_consumer_groups_and_readers_do_not_wait_for_each_other():
 
 
 @pytest.mark.slow
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("protocol", ["raft", "chain", "primary-backup"])
 def test_worker_at_a_gateway_does_not_take_every_turn(protocol):
     cluster, shares = Queues(3, protocol), Counter()

@@ -79,6 +79,7 @@ def test_many_clients_whose_attempts_fail_at_once_get_one_error_each(monkeypatch
 
 
 @pytest.mark.slow_after_first
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("has_replica", [True, False])
 @pytest.mark.parametrize(
     ("command", "single", "write"),

@@ -7,6 +7,7 @@ from comity.node.dispatch.flushes import flush as flushes
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("gossip", "paxos")
 @pytest.mark.parametrize(
     "definition", ["gossip", "quorum PARTITION hash SHARDS 2", "quorum REPLICAS 1", "paxos"]
 )

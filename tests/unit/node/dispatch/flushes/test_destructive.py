@@ -58,6 +58,7 @@ DONE = [
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_each_destructive_command_leaves_one_event_and_one_log_line(nodes):
     cluster, client = filled(nodes)

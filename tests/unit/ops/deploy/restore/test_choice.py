@@ -69,6 +69,7 @@ def targets(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("0", "1", "2", "3")
 @pytest.mark.parametrize("seed", range(12))
 def test_any_earlier_url_leads_to_the_present_backup_or_to_a_list_with_it(targets, seed):
     rng, history, has_forked = random.Random(seed), [targets.first], False
