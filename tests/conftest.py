@@ -35,8 +35,8 @@ pytest_plugins = [
 PROCESS_FOLDERS = tuple(
     Path(ROOT, "tests", name) for name in ("attacks", "chaos", "integration", "power_cuts")
 )
-# Tests in these folders start processes or simulate whole clusters. They are slow unless marked `smoke`.
-SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"))
+# Tests in these folders start processes, or simulate clusters or programs. They are slow unless `smoke`.
+SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"), Path(ROOT, "tests/unit/blocks/programs"))
 # Tests in these folders measure the memory of nodes, which differs in a fork.
 MEASURING_FOLDERS = (Path(ROOT, "tests", "attacks"), Path(ROOT, "tests", "soak"))
 # These files there do not.

@@ -228,6 +228,7 @@ def test_retry_leaves_a_stopping_node_but_not_a_busy_one():
     assert not _needs_another_node(redis.ResponseError(OVERLOADED[1:-2].decode()))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unchecked")
 @pytest.mark.parametrize("client", CLIENTS)
 def test_first_simulated_client_draws_as_many_random_bytes_as_a_later_one(client):

@@ -213,6 +213,7 @@ def compare(model: Table, ordered: bool, depth: int) -> None:
             assert (end.states, reference.is_stuck(end)) == (wrong, True)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(tables(), st.booleans(), st.integers(0, 4))
 def test_search_agrees_with_reference(model: Table, ordered: bool, depth: int) -> None:

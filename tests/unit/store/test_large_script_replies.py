@@ -91,6 +91,7 @@ def test_script_can_return_the_largest_reply_that_a_command_may_give_it(monkeypa
     assert lua.aborted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reply",
     [SHAPES["stream"](50_000), b"*1\r\n" * (MAX_DEPTH + 1) + b":1\r\n"],
@@ -126,6 +127,7 @@ def test_result_or_string_that_outgrows_memory_lets_a_larger_interpreter_try(tex
     assert (error, lua.exceeded_size_limit) == (b"-%b\r\n" % TOO_LARGE, True)
 
 
+@pytest.mark.slow
 def test_script_can_return_a_reply_that_exceeds_its_own_memory(monkeypatch):
     monkeypatch.setattr("comity.store.scripts.lua.RESULT_ELEMENTS_PER_SLICE", 100)
     limits = LONG_SCRIPT_LIMITS._replace(memory_bytes=2 << 20, hard_limit_bytes=8 << 20)

@@ -56,6 +56,7 @@ def test_scan_pauses_among_deleted_keys_and_finds_all_others(aged, run):
     assert found == KEYS[-200:]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("run", [read, read_on_view])
 @pytest.mark.parametrize("kept", [0, 1, 128])
 def test_a_small_database_among_deleted_keys_is_listed_at_once(aged, kept, run):
@@ -84,6 +85,7 @@ def test_eviction_leaves_a_range_of_deleted_keys_without_crossing_it(aged):
     assert set(victims.versions) <= set(KEYS[-2000:])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kept", [10, 10_000])
 @pytest.mark.parametrize("version", [WITH_INDEXING_WINDOWS - 1, WITH_INDEXING_WINDOWS])
 def test_an_index_build_stops_among_deleted_keys_at_the_same_place_on_all_replicas(aged, version, kept):

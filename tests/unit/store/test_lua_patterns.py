@@ -90,6 +90,7 @@ def generate_call(rng):
     return (("each(%s)" if name == "gmatch" else "%s") % (call % (name, rest))).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quick_steps", [-1, 60, lua.QUICK_PATTERN_STEPS])
 def test_generated_patterns_match_as_in_lua(monkeypatch, quick_steps):
     monkeypatch.setattr(lua, "QUICK_PATTERN_STEPS", quick_steps)
@@ -106,6 +107,7 @@ def test_generated_patterns_match_as_in_lua(monkeypatch, quick_steps):
         assert run(interpreter, script, text, pattern) == expected, (script[-130:], text, pattern)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("call", "length"),
     [

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
 GUIDE = (Path(__file__).parents[4] / "docs/library/testing-asyncio-programs.md").read_text(encoding="utf-8")
 OUTBOX = Path(__file__).parents[4] / "examples/outbox"
 SHOP, FIX, DEPLOYMENT, COUNT = re.findall(r"^```py\n(.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)

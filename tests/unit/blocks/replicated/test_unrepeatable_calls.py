@@ -133,6 +133,7 @@ def test_clock_is_found_in_a_function_of_a_library(monkeypatch):
     assert source_of_chance(module("Root"), module.codec, "change") == "datetime.now"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     "head",
     [

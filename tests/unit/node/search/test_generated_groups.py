@@ -121,9 +121,10 @@ def single_rows(source):
     return ([row] if isinstance(row, dict) else row for row in source.rows())
 
 
+@pytest.mark.slow
 @pytest.mark.ci_cases("0-HASH", "0-JSON", "1-JSON")
 @pytest.mark.parametrize("kind", ["HASH", "JSON"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 5))])
+@pytest.mark.parametrize("seed", range(5))
 def test_groups_equal_those_of_the_model(seed, kind, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(CommandContext, "reclaim_expired_fields", lambda *_: None)

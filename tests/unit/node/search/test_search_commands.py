@@ -219,6 +219,7 @@ def test_queries_of_several_clients_are_parsed_for_one_slice_at_a_time(monkeypat
     assert (sum(counts), max(counts)) == (len(clients), most_at_once)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "reply"), [("FT.SEARCH", [1, b"o:1"]), ("FT.AGGREGATE", [1, []])])
 def test_long_query_is_parsed_by_a_long_task_with_checkpoints(name, reply):
     cluster, client = cluster_with_index(nodes=1, documents=2)

@@ -44,6 +44,7 @@ def verdict_on(reply, faults=(), after_ms=100, waits_ms=0, amount=5, case=QUIET,
     return watch.verdict()
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("reply", "waits_ms"), [(NO_QUORUM, 0), (None, 0), (b"+OK\r\n", 1100)])
 @pytest.mark.parametrize(
     ("faults", "is_explained"),

@@ -24,7 +24,7 @@ def churn(engine, model, rng):
         engine.sync()
 
 
-@pytest.mark.slow_after_first
+@pytest.mark.slow
 @pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(8))
 def test_view_that_gives_up_often_agrees_with_a_dictionary(tmp_path, monkeypatch, seed):

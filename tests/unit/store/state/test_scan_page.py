@@ -44,6 +44,7 @@ def changed_replicas(rng, engine):
             replica.machine.end_flush(job)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(8))
 def test_a_local_scan_gives_the_pages_of_a_logged_one(seed, engine, monkeypatch):
     rng = random.Random(seed)

@@ -48,6 +48,7 @@ def aged_cache(engine, seed):
     return cache, sorted(live)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(12))
 def test_steps_over_deleted_keys_are_short_and_find_each_key_once(engine, seed):
     cache, live = aged_cache(engine, seed)
@@ -64,6 +65,7 @@ def test_steps_over_deleted_keys_are_short_and_find_each_key_once(engine, seed):
     assert found == live
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(6))
 def test_whole_walks_over_deleted_keys_report_progress_and_find_each_key(engine, seed):
     cache, live = aged_cache(engine, seed)

@@ -50,6 +50,7 @@ def generated_commands(rng):
     return [*map(words, fill)], [words(search()) for _ in range(15)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(40))
 def test_search_has_the_replies_and_counted_work_of_a_full_scan(seed, monkeypatch):
     monkeypatch.setattr(geo_boxes, "MAX_UNDIVIDED_MEMBERS", [0, 48][seed % 2])

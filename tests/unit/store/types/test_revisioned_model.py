@@ -293,6 +293,7 @@ STEPS = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None, suppress_health_check=list(HealthCheck))
 @given(random=st.randoms(use_true_random=True), steps=st.lists(st.sampled_from(STEPS), max_size=20))
 def test_map_gives_the_replies_of_the_plain_map(random, steps):

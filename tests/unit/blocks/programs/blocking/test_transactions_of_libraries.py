@@ -3,8 +3,6 @@
 import pytest
 from tests.support.small_programs import run
 
-pytestmark = pytest.mark.slow
-
 DJANGO = """
 import time
 import django

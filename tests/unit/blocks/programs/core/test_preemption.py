@@ -66,13 +66,11 @@ def loses_update(add, folder, seed):
     return run(main, seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("add", [sqlite_thread, sqlite_task, store_thread, store_task])
 def test_race_of_a_few_milliseconds_between_processes_is_found(add, tmp_path):
     assert any(loses_update(add, tmp_path, seed) for seed in SEEDS)
 
 
-@pytest.mark.slow
 def test_tasks_of_one_process_never_interleave_at_synchronous_calls(tmp_path):
     async def serve(path):
         async def add_later():
@@ -88,7 +86,6 @@ def test_tasks_of_one_process_never_interleave_at_synchronous_calls(tmp_path):
         assert run(main, seed) == list(range(8))
 
 
-@pytest.mark.slow
 def test_stall_of_a_task_lets_no_long_blocking_call_in(tmp_path):
     async def sleep():
         await asyncio.sleep(0.001)
@@ -155,7 +152,6 @@ async def race_between_a_task_and_a_thread():
     return box == [1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("race", [race_between_locks, race_in_a_queue, race_between_a_task_and_a_thread])
 def test_race_between_free_locks_is_found(race):
     assert any(run_plain(race, seed) for seed in SEEDS)
@@ -175,7 +171,6 @@ def test_stalls_keep_to_their_share_of_the_time(monkeypatch):
     assert 0.05 < run_plain(work) < 0.13
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_kill_falls_between_a_commit_and_a_send_and_runs_no_handler(tmp_path, is_async):
     committed, handled = [], []

@@ -119,7 +119,6 @@ def ctrl_c_raises():
     signal.signal(signal.SIGINT, before)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("ctrl_c_raises")
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_nothing_stays_replaced_after_a_run(ending):

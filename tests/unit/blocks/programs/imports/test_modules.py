@@ -397,7 +397,7 @@ def test_process_closes_only_its_own_output(run, monkeypatch, closing):
     assert written.getvalue().split() == [b"process", b"process", b"test"]
 
 
-@pytest.mark.parametrize("is_forked", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_forked", [False, True])
 def test_caplog_has_the_records_of_a_named_process(run, caplog, is_forked):
     source = """
         import logging, os

@@ -123,7 +123,6 @@ async def test_keep_alive_rests_while_bytes_are_unacknowledged(cluster):
     assert await failure_of(cluster, reader) == (errno.ETIMEDOUT, 16)
 
 
-@pytest.mark.slow
 @simulated
 async def test_unacknowledged_bytes_time_out_after_a_quarter_of_an_hour(cluster):
     cluster.crash(1)  # An idle node only costs time.

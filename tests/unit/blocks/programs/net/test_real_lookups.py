@@ -17,7 +17,6 @@ def look_up(name):
     return "simulated host" in str(caught.value)
 
 
-@pytest.mark.slow
 def test_each_function_and_method_that_resolves_a_name_is_guarded():
     class Hosts:
         def has_name(self, name):

@@ -34,7 +34,6 @@ def lengths_s(texts):
     return [float(re.search(r"([\d.]+) s$", text)[1]) for text in texts]
 
 
-@pytest.mark.slow
 def test_each_seed_draws_a_few_kinds_and_the_default_seeds_reach_all():
     swarms = []
     for seed in range(1, 21):
@@ -54,7 +53,6 @@ def _always_long(monkeypatch):
     monkeypatch.setattr(faults, "LONG_SHARE", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_always_long")
 @pytest.mark.parametrize("kind", ["pause", "cut-off", "node-crash", "power-loss"])
 def test_short_calls_wait_for_one_long_fault_within_the_timeout(kind):
@@ -115,7 +113,6 @@ def test_pause_holds_a_process_before_its_send_and_the_report_says_so(is_async):
     assert max(gaps_s) > 0.2
 
 
-@pytest.mark.slow
 def test_default_seeds_of_a_short_call_outlast_a_lock_of_a_minute():
     def holder(store):
         while True:
@@ -144,14 +141,12 @@ def test_default_seeds_of_a_short_call_outlast_a_lock_of_a_minute():
     assert any(run(main, seed) for seed in range(1, 21))
 
 
-@pytest.mark.slow
 def test_long_calls_leave_time_to_recover_in_some_seeds_and_none_in_others():
     options = {"seconds": 40, "kinds": ["cut-off"], "longest_s": 0.2}
     counts = [len(faults_of(seed, **options)[0]) for seed in range(1, 9)]
     assert min(counts) < 10 < 30 < max(counts)
 
 
-@pytest.mark.slow
 def test_single_loss_waits_for_a_slow_poller_and_ends_with_the_call(monkeypatch):
     monkeypatch.setattr(faults, "SINGLE_LOSS_SHARE", 1)
     polls = []

@@ -33,7 +33,6 @@ async def connect_to(cluster, handler):
     return server, *await asyncio.open_connection("server", 80)
 
 
-@pytest.mark.slow
 def test_killed_process_never_runs_finally_and_does_not_keep_its_cluster():
     ran = []
 
@@ -75,7 +74,6 @@ def test_killed_process_never_runs_finally_and_does_not_keep_its_cluster():
     assert (ran, reference()) == ([], None)
 
 
-@pytest.mark.slow
 def test_killed_process_leaves_no_client_that_would_warn_in_a_later_test():
     cluster, clients = SimulatedCluster(1), []
 
@@ -198,7 +196,6 @@ async def test_killed_server_resets_unread_connections_and_refuses_new_ones(clus
     await asyncio.open_connection("server", 80)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "cut_off", "kill"])
 def test_simulated_client_shares_the_fault_of_its_process(fault):
     cluster, seen = SimulatedCluster(1), []
@@ -226,7 +223,6 @@ def test_simulated_client_shares_the_fault_of_its_process(fault):
     assert seen == ([] if fault == "kill" else ["change"])
 
 
-@pytest.mark.slow
 @pytest.mark.soak_combinations
 @pytest.mark.parametrize("fault", ["pause", "cut_off", "kill"])
 @pytest.mark.parametrize("by_url", [False, True])
@@ -277,7 +273,6 @@ def test_threads_do_not_see_the_end_of_the_run_close_their_sockets(caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.slow
 def test_clients_reach_the_addresses_that_nodes_advertise():
     cluster = SimulatedCluster()
 
@@ -296,7 +291,6 @@ def test_clients_reach_the_addresses_that_nodes_advertise():
         cluster.history()
 
 
-@pytest.mark.slow
 def test_injected_faults_repeat_and_heal():
     async def count(cluster, acknowledged):
         store = redis.asyncio.from_url(cluster.url())

@@ -209,7 +209,6 @@ def test_garbage_of_an_earlier_test_is_not_finalized_during_a_run():
     assert abs(finalized[0] - time.time()) < 600
 
 
-@pytest.mark.slow
 def test_dropped_cycle_is_finalized_during_a_quiet_run_at_a_time_that_the_seed_decides():
     async def main(_):
         times_s, start_s = [], time.monotonic()

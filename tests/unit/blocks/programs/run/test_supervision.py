@@ -9,8 +9,6 @@ import pytest
 
 from comity.blocks import SimulatedCluster
 
-pytestmark = pytest.mark.slow
-
 
 def crash_until(end_s, starts, life_s=0):
     starts.append(time.monotonic())

@@ -15,7 +15,7 @@ from comity.blocks.programs.seeds.forked_seeds import Forking
 from comity.blocks.programs.seeds.outcomes import Outcome
 
 pytest_plugins = ["pytester"]
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks")
 OPTIONS = ("--disable-plugin-autoload", "-p", "comity.pytest_plugin", "-rA", "--tb=short")
 HEAD = """
 import asyncio, contextvars, dataclasses, datetime, functools, os, random, sqlite3, threading, time, warnings

@@ -3,8 +3,6 @@
 import asyncio
 from functools import partial
 
-import pytest
-
 from comity.blocks.programs.seeds.plain_tests import calls_run_async
 
 pytest_plugins = ["pytester"]
@@ -85,7 +83,6 @@ def test_plain_test_may_start_runs_of_its_own(comity_simulation):
 """
 
 
-@pytest.mark.slow
 def test_plain_tests_pass(pytester):
     pytester.makepyfile(TESTS)
     result = pytester.runpytest_inprocess("--disable-plugin-autoload", "-p", "comity.pytest_plugin")

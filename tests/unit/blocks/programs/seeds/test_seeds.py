@@ -5,7 +5,6 @@ import re
 import pytest
 
 pytest_plugins = ["pytester"]
-pytestmark = pytest.mark.slow
 OPTIONS = ("-p", "no:xdist", "-p", "no:hypothesispytest")
 
 
