@@ -106,6 +106,15 @@ class FeedView:
             self.is_foreign(event.key) for page in pages for each in page.entries for event in each.events
         )
 
+    def reaches_handover(self, results: Mapping[int, Page | bytes]) -> bool:
+        """Return whether one of these pages, by group ID, ends a retired group. Only a current catalogue may
+        lead a cursor on from there, because the servers may have abandoned that migration.
+        """
+        return any(
+            isinstance(page, Page) and page.is_at_end and self.is_retired(number)
+            for number, page in results.items()
+        )
+
     def shard_map_of(self, number: int) -> Shards:
         """Return a shard map that has a group of the feed."""
         maps = [self.shards, *(handover.shards for handover in self.feed.handovers)]

@@ -39,7 +39,7 @@ class Servers(Cluster):
             self.segments[node] = {name: bytearray(data) for name, data in segments.items()}
             self.engines[node] = engine.crashed()
             self.start(node)
-        run_until(self, lambda: all(host.health()[0] for host in self.hosts.values()))
+        run_until(self, lambda: all(self.hosts[node].health()[0] for node in snapshot))
 
     def write(self, name, entries):
         client = Client(self)
@@ -128,6 +128,22 @@ def test_cursor_past_an_abandoned_split_is_rejected_when_the_split_is_repeated(
     abandoned, new = (parse_cursor(each).positions.keys() for each in (consumer.cursor, end_of_feed(cluster)))
     assert (abandoned == new) == ids_repeat
     assert is_abandoned(cluster, consumer.cursor)
+
+
+def test_node_that_remembers_an_abandoned_split_leads_no_cursor_into_its_shards():
+    cluster = servers_with_feed("REPLICAS 1 NODES 2", nodes=3)
+    earlier, snapshot = end_of_feed(cluster), cluster.snapshot()
+    cluster.alter("SHARDS 2")
+    cluster.cut = {(3, 1), (3, 2), (1, 3), (2, 3)}
+    del snapshot[3]
+    cluster.start_from(snapshot)
+    cluster.write("new", 1)
+    cluster.cut = {(3, 1), (1, 3)}
+    assert cluster.hosts[3].metadata_group.catalogue.feeds["o"].handovers
+    consumer = Consumer(cluster, node=3, cursor=earlier)
+    events = [] if isinstance(reply := consumer.read(), str) else reply
+    consumer.move_to(1)
+    assert brief(events + consumer.drain()) == [(b"set", b"o:0", b"new")]
 
 
 def test_cursor_stays_valid_when_the_events_and_the_handover_before_it_have_expired():
