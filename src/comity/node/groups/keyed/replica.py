@@ -652,7 +652,10 @@ class KeyedReplica(KeyedReplicaBase):
             self._postpone_from(owner, max(1, part.command_position))
         if part.command_position >= request.count - owner.postponed:
             return READ_REPLY_DROPPED  # It runs again, so no client sees this.
-        if self.buffered_reply_bytes + len(answer) > self.bounds.waiting_bytes:
+        max_bytes = self.bounds.waiting_bytes
+        if len(answer) > max_bytes and not part.writes:
+            return resp.error(REPLY_TOO_LARGE % max_bytes)
+        if self.buffered_reply_bytes + len(answer) > max_bytes:
             return REPLY_DROPPED if part.writes else READ_REPLY_DROPPED
         owner.large_reply_bytes += len(answer)
         self.buffered_reply_bytes += len(answer)
