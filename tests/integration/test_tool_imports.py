@@ -1,15 +1,13 @@
 """A command that only asks a node loads little, because imports are most of its time."""
 
+import json
 import os
-import re
 import subprocess
 import sys
 
 import pytest
 
 from comity.chaos.cluster import Cluster
-
-pytestmark = pytest.mark.no_forks
 
 NODE = {
     "comity.node.groups.local",
@@ -41,6 +39,18 @@ UNWANTED = {
     "doctor": NODE,
     "explain default": NODE,
 }
+"""The commands run in one interpreter, so those that may load the least come first."""
+
+RUN_EACH = """
+import contextlib, io, json, runpy, sys
+for command in sys.argv[1:]:
+    sys.argv[1:] = command.split()
+    try:
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            runpy.run_module("comity", run_name="__main__")
+    except SystemExit as ended:
+        print(json.dumps([ended.code, output.getvalue(), list(sys.modules)]))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -51,20 +61,21 @@ def url():
         yield f"redis://{endpoint.host}:{endpoint.redis_port}"
 
 
-@pytest.mark.parametrize("command", UNWANTED)
-def test_command_that_only_asks_a_node_does_not_load_one(command, url, tmp_path):
+def test_command_that_only_asks_a_node_does_not_load_one(url, tmp_path):
     done = subprocess.run(
-        [sys.executable, "-v", "-m", "comity", *command.split()],
+        [sys.executable, "-c", RUN_EACH, *UNWANTED],
         env=os.environ | {"COMITY_URL": url},
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=600,
         check=False,
     )
-    # With 1, the command reports a finding, such as a nearly full disk.
-    assert done.returncode in (0, 1), done.stderr[-2000:]
-    assert done.stdout
-    loaded = set(re.findall(r"^import '([\w.]+)'", done.stderr, re.MULTILINE))
-    assert "comity.cli.main" in loaded
-    assert not loaded & UNWANTED[command]
+    assert done.returncode == 0, done.stderr
+    for command, line in zip(UNWANTED, done.stdout.splitlines(), strict=True):
+        code, output, modules = json.loads(line)
+        # With 1, the command reports a finding, such as a nearly full disk.
+        assert code in (0, 1), (command, done.stderr)
+        assert output, command
+        assert "comity.cli.main" in modules
+        assert not UNWANTED[command].intersection(modules), command
