@@ -19,7 +19,7 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
-from tests.support.local_cluster import free_base
+from tests.support.local_cluster import COMITY, free_base
 from tests.support.waiting import until
 
 from comity.ops.local.data_dir import supervisor_pid
@@ -69,11 +69,6 @@ SOURCE_PORT = 7004
 RETRY_S = 30
 PRELUDE = f"""
 python() {{ {shlex.quote(sys.executable)} "$@"; }}
-comity() {{
-    if [ "$1" = up ]; then set -- "$@" --base-port 7001; fi
-    if [ "$1" = cli ]; then shift; set -- cli --no-raw "$@"; fi
-    python -m comity "$@"
-}}
 redis-cli() {{ command redis-cli --no-raw "$@"; }}
 """
 
@@ -96,6 +91,19 @@ def examples(page: str) -> Iterator[tuple[str, list[str]]]:
                 yield command, shown
 
 
+def words_of(command: str, prelude: str) -> list[str]:
+    """Return the process that runs an example. comity needs no shell, and so can start as a fork."""
+    if not command.startswith("comity "):
+        return ["bash", "-c", prelude + command]
+    match shlex.split(command, comments=True)[1:]:
+        case ["up", *words]:
+            return [*COMITY, "up", *words, "--base-port", "7001"]
+        case ["cli", *words]:
+            return [*COMITY, "cli", "--no-raw", *words]
+        case words:
+            return [*COMITY, *words]
+
+
 def matches(output: str, shown: list[str]) -> bool:
     lines = (" ".join(line.split()) for line in output.splitlines())
     patterns = (
@@ -112,19 +120,19 @@ class Terminal:
         (directory / "examples").symlink_to(ROOT / "examples")
         self.offset = free_base() - 7001
         self.prelude = PRELUDE
+        url = self.redirect("redis://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+        self.variables = {"COMITY_URL": url, "COLUMNS": "160", "no_proxy": "127.0.0.1"}
 
     def redirect(self, text: str) -> str:
         text = text.replace("old-host:6379", f"127.0.0.1:{SOURCE_PORT}").replace("new-host", "127.0.0.1")
         return re.sub(r"\b7[0-3]0[1-4]\b", lambda port: str(int(port[0]) + self.offset), text)
 
     def run(self, command: str, shown: list[str]) -> None:
-        url = self.redirect("redis://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
-
         def succeeds() -> bool:
             done = subprocess.run(
-                ["bash", "-c", self.redirect(self.prelude + command)],
+                [self.redirect(word) for word in words_of(command, self.prelude)],
                 cwd=self.directory,
-                env=os.environ | {"COMITY_URL": url, "COLUMNS": "160", "no_proxy": "127.0.0.1"},
+                env=os.environ | self.variables,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
@@ -167,7 +175,8 @@ def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
 
 def test_quick_start(tmp_path: Path) -> None:
     with terminal_in(tmp_path, has_redis=False) as terminal:
-        terminal.prelude += "unset COMITY_URL; redis-cli() { return 127; }\n"
+        del terminal.variables["COMITY_URL"]
+        terminal.prelude += "redis-cli() { return 127; }\n"
         terminal.follow(QUICK_START)
         assert not supervisor_pid(tmp_path / "comity-data")
 
