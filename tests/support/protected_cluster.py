@@ -69,11 +69,13 @@ class Site:
     def values(self):
         """Return the values of `KEYS` that the cluster has, with their siblings."""
         found = {}
-        for database, key in KEYS:
+        with self.cluster.node(1).client(PATIENCE_S) as client:
             with suppress(redis.ResponseError):
-                found[database, key] = self.call("GET", key, database=database)
-        with suppress(redis.ResponseError):
-            found["siblings"] = self.call("COMITY.SIBLINGS", "siblings:key")
+                found["siblings"] = client.execute_command("COMITY.SIBLINGS", "siblings:key")
+            for database, key in KEYS:
+                with suppress(redis.ResponseError):
+                    client.execute_command("SELECT", database)
+                    found[database, key] = client.get(key)
         return {key: value for key, value in found.items() if value}
 
     def state(self):
