@@ -72,8 +72,16 @@ def log_out(page):
     assert "Theme" not in page.text(), "the browser asks for a login before it shows the page"
 
 
-def test_login_after_user_add_lasts_until_logout_or_a_new_password(tmp_path, page):
-    with comity_up(tmp_path / "data") as address:
+def check_token(page, dashboard, url):
+    issued = comity(url, "token", "issue", "--user", "support", "--ttl", "1h")
+    page.open(dashboard, "support", issued.stdout.strip())
+    page.wait_for("Logged in as support.")
+    comity(url, "token", "revoke", issued.stderr.split()[-1])
+    assert_asks_for_login(page, "a token may have ended")
+
+
+def test_login_after_user_add_lasts_until_logout_a_new_password_or_a_revocation(tmp_path, page):
+    with comity_up(tmp_path / "data", "--nodes", "1") as address:
         dashboard, url = f"http://{address}/", url_and_ca_of(tmp_path / "data")[0]
         page.open(dashboard)
         page.wait_for("Read-only: authentication is disabled.")
@@ -95,8 +103,10 @@ def test_login_after_user_add_lasts_until_logout_or_a_new_password(tmp_path, pag
         assert_asks_for_login(page, "A password may have changed")
         page.open(dashboard, "support", "third")
         page.wait_for("Logged in as support.")
+        check_token(page, dashboard, url)
 
 
+@pytest.mark.soak
 def test_secure_cluster_takes_its_password_or_a_token_until_that_is_revoked(tmp_path, page, monkeypatch):
     data = tmp_path / "data"
     with comity_up(data, "--secure") as address:
@@ -110,9 +120,4 @@ def test_secure_cluster_takes_its_password_or_a_token_until_that_is_revoked(tmp_
         page.open(dashboard, "support", "second")
         page.wait_for("Logged in as support.")
         log_out(page)
-
-        issued = comity(url, "token", "issue", "--user", "support", "--ttl", "1h")
-        page.open(dashboard, "support", issued.stdout.strip())
-        page.wait_for("Logged in as support.")
-        comity(url, "token", "revoke", issued.stderr.split()[-1])
-        assert_asks_for_login(page, "a token may have ended")
+        check_token(page, dashboard, url)
