@@ -344,6 +344,7 @@ def shards_of(hosts: Hosts, host: int, keyspace: str) -> list[list[str]]:
     return as_admin(hosts, host, query)
 
 
+@pytest.mark.soak
 def test_every_shard_serves_while_each_host_with_two_nodes_is_cut_off(tmp_path: Path) -> None:
     def exchange(before: str | None, after: str, client: redis.Redis) -> None:
         for key in KEYS:
