@@ -12,6 +12,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
 from tests.support.browsers import REQUIRES_BROWSER, running
+from tests.support.tiers import soak_except
 
 from comity.checkers import Event, EventType, History, analyse, freeze
 from comity.checkers.report.html import page
@@ -261,7 +262,7 @@ def resized(browser: webdriver.Chrome) -> Iterator[Callable[[int], None]]:
     browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
 
-@pytest.mark.parametrize("width", [390, 800, 1280, 1700])
+@pytest.mark.parametrize("width", soak_except([390, 800, 1280, 1700], 390, 1280))
 @pytest.mark.parametrize(
     ("chosen", "data_type"), [(STALE, "register"), (G_SINGLE, "list-append"), (many_broken_keys(), "kv")]
 )

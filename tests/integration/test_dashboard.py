@@ -13,6 +13,7 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 from tests.support.browsers import REQUIRES_BROWSER, running
+from tests.support.tiers import soak_except
 
 from comity.chaos.cluster import Cluster
 from comity.node.clients.own_traffic import _TOOL_COMMANDS
@@ -137,7 +138,7 @@ def test_views_are_legible_on_a_narrow_screen(
         browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
 
 
-@pytest.mark.parametrize("width", [900, 1280])
+@pytest.mark.parametrize("width", soak_except([900, 1280], 900))
 def test_tiles_share_a_row_and_tables_fit(cluster: Cluster, browser: webdriver.Chrome, width: int) -> None:
     metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)

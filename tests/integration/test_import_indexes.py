@@ -7,6 +7,7 @@ import pytest
 import redis
 from tests.support.cli_output import run_cli
 from tests.support.import_sources import raw_client
+from tests.support.tiers import soak_except
 
 import comity
 from comity.cli.import_report import problem_lines
@@ -39,6 +40,7 @@ BOOKS = (
     "$.g[*] AS g TAG CASESENSITIVE INDEXMISSING $.s AS s TAG SEPARATOR ; $.n AS n NUMERIC SORTABLE NOINDEX "
     "$.v AS v VECTOR HNSW 12 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 M 8 EF_CONSTRUCTION 9 EF_RUNTIME 7"
 )
+CHANGES = ("FT.ALTER i SCHEMA ADD b TAG", "FT.ALIASUPDATE a j", "FT.ALIASADD b i")
 
 
 class Store:
@@ -93,7 +95,7 @@ def test_diff_finds_indexes_that_are_missing_or_defined_otherwise(stores, capsys
     ]
 
 
-@pytest.mark.parametrize("change", ["FT.ALTER i SCHEMA ADD b TAG", "FT.ALIASUPDATE a j", "FT.ALIASADD b i"])
+@pytest.mark.parametrize("change", soak_except(CHANGES, *CHANGES[:2]))
 def test_repeated_import_keeps_an_index_that_the_destination_has_changed(stores, change):
     source, destination = stores
     for command in ("FT.CREATE i SCHEMA a TAG", "FT.CREATE j SCHEMA a TAG", "FT.ALIASADD a i"):
@@ -126,7 +128,7 @@ def described(store):
     return {each[b"index_name"]: (each[b"analysis"], each[b"aliases"], each[b"attributes"]) for each in infos}
 
 
-@pytest.mark.parametrize("setting", ["plain", "redis"])
+@pytest.mark.parametrize("setting", soak_except(["plain", "redis"], "redis"))
 def test_import_keeps_analysis_aliases_and_added_fields_under_any_setting(stores, setting):
     source, destination = stores
     destination(f"CONFIG SET comity-search-analysis {setting}")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.local_cluster import free_base
+from tests.support.tiers import soak_except
 from tests.support.waiting import until
 
 from comity.server.disk.datadir import lock_holder
@@ -37,7 +38,7 @@ ENDS: dict[str, Callable[[int, int], object]] = {
 }
 
 
-@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("end", soak_except(ENDS, "Ctrl-C", "SIGKILL to make"))
 def test_stopping_make_up_stops_the_node(end: str, environment: Path, tmp_path: Path) -> None:
     data = tmp_path / "data"
     arguments = f"ARGS=--nodes 1 --base-port {free_base()} --data {data}"

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from tests.support.reference_server import ComityMachine, Redis, running, server_program
 from tests.support.replies import parse_reply
+from tests.support.tiers import soak_except
 
 from comity.store.command_table import TABLE
 from comity.store.commands.transactions import encode_exec
@@ -179,7 +180,7 @@ def same(args: list[bytes], theirs: bytes, ours: bytes) -> bool:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", soak_except(range(12), 0, 1, 2))
 def test_random_commands_get_the_same_replies(port: int, protocol: int, seed: int) -> None:
     theirs, ours = Redis(port, protocol), ComityMachine(protocol)
     theirs.run([[b"FLUSHALL"]])

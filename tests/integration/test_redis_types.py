@@ -10,12 +10,14 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 import pytest
 from tests.support.paged_strings import shrink_pages
 from tests.support.reference_server import ComityMachine, Redis, running
 from tests.support.replies import parse_reply
+from tests.support.tiers import soak_except
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 pytestmark = pytest.mark.no_processes
@@ -66,9 +68,8 @@ def comparable(args: list[bytes], reply: bytes) -> Any:
     return found
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("kind", GRAMMAR)
-@pytest.mark.parametrize("entries", [8, 128])
+@pytest.mark.parametrize(("protocol", "entries"), soak_except(product([2, 3], [8, 128]), (2, 8), (3, 128)))
 def test_random_commands_on_each_type_match_valkey(port: int, kind: str, protocol: int, entries: int) -> None:
     compare(port, kind, protocol, entries, batches=60)
 

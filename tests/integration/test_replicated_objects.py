@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 from tests.support.real_nodes import running_node
+from tests.support.tiers import soak_except
 from tests.support.waiting import until
 
 import comity
@@ -125,7 +126,7 @@ def test_clients_of_a_server_share_an_object_until_it_is_flushed(tmp_path):
             assert ClusterDecisionLog(client, "decisions").id
 
 
-@pytest.mark.parametrize("is_secure", [False, True])
+@pytest.mark.parametrize("is_secure", soak_except([False, True], True))
 def test_failed_peer_is_replaced_from_a_follower(tmp_path, is_secure):
     peers = addresses(4)
     if is_secure:

@@ -20,6 +20,7 @@ from tests.support.import_sources import (
     source_server,
 )
 from tests.support.real_nodes import running_cluster
+from tests.support.tiers import soak_except
 from tests.support.waiting import until
 
 DATABASES = (0, 1, 15)
@@ -117,7 +118,9 @@ def node(shared_node):
     return shared_node
 
 
-@pytest.mark.parametrize("source", ["live", "rdb", "aof", "rewritten aof"])
+@pytest.mark.parametrize(
+    "source", soak_except(["live", "rdb", "aof", "rewritten aof"], "live", "rewritten aof")
+)
 @pytest.mark.parametrize(
     "flavor", [pytest.param("valkey", marks=pytest.mark.slow), pytest.param("redis", marks=pytest.mark.soak)]
 )

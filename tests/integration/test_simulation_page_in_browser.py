@@ -12,6 +12,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from tests.support.browsers import REQUIRES_BROWSER, running
 from tests.support.diagrams import ABD, BUGS, saved_case
+from tests.support.tiers import soak_except
 
 from comity.cli.simulate_files import write_diagram
 from comity.simulator.diagrams.recording import record
@@ -30,7 +31,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chro
         yield driver
 
 
-@pytest.mark.parametrize("bug", [*BUGS, ""])
+@pytest.mark.parametrize("bug", soak_except([*BUGS, ""], ""))
 def test_diagram_labels_do_not_overlap_or_overflow(
     bug: str, browser: webdriver.Chrome, tmp_path: Path
 ) -> None:
