@@ -25,6 +25,7 @@ pytest_plugins = [
     "tests.forks",
     "tests.isolation",
     "tests.process_logs",
+    "tests.process_timeouts",
     "tests.shared_clusters",
     "tests.skip_policy",
     "tests.soak_cases",

@@ -30,6 +30,7 @@ from comity.backup.format import WHOLE, Pack, PackName
 from comity.backup.housekeeping import Housekeeper
 from comity.backup.targets import target_at
 from comity.chaos.cluster import Cluster
+from comity.ops.stopwatch import Stopwatch
 
 TARGET_URL = "s3://backups/cluster"
 
@@ -269,7 +270,7 @@ def test_recover_predicts_exactly_which_writes_are_lost() -> None:
             for node in cluster.nodes[1:]:
                 node.kill()
                 shutil.rmtree(node.data)
-        began_s = time.monotonic()
+        watch = Stopwatch()
         predicted = json.loads(run_command("recover", "--data", survivor.data, "--json", code=1))["groups"]
         assert (
             json.loads(run_command("recover", "--data", survivor.data, "--yes", "--json"))["groups"]
@@ -278,7 +279,7 @@ def test_recover_predicts_exactly_which_writes_are_lost() -> None:
         survivor.start()
         cluster.wait_ready(nodes=[survivor])
         call(cluster, "SET back 1")
-        took_s = time.monotonic() - began_s
+        took_s = watch.elapsed_s()
         found = {key.decode() for key in call(cluster, "KEYS *")}
     ends_ms = {each["name"].replace("default", "plain"): each["stamp_ms"] for each in predicted}
     assert [each["name"] for each in predicted if each["lost"].startswith("ALL")] == ["b"]

@@ -5,7 +5,8 @@ import sys
 from pathlib import Path
 
 
-def test_random_operations_keep_their_promises():
+def test_random_operations_keep_their_promises(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # A failure then shows the logs.
     command = [sys.executable, "-m", "tests.operations", "--seed", "0", "--actions", "30"]
     command += ["--without", "degrade"]  # Other actions would wait for the bad node.
     root = Path(__file__).parents[2]

@@ -3,7 +3,6 @@
 import itertools
 import re
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from tests.support.webhook_server import webhook_server
 
 import comity
 from comity.chaos.cluster import Cluster, Node
+from comity.ops.stopwatch import Stopwatch
 
 pytestmark = pytest.mark.no_forks
 
@@ -49,6 +49,7 @@ class Writer(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.client = client
         self.ended = threading.Event()
+        self.watch = Stopwatch()
         self.times_s: list[float] = []
         self.start()
 
@@ -59,10 +60,10 @@ class Writer(threading.Thread):
             except redis.RedisError:
                 self.ended.wait(0.02)
             else:
-                self.times_s.append(time.monotonic())
+                self.times_s.append(self.watch.elapsed_s())
 
     def longest_gap_s(self) -> float:
-        return max(end - start for start, end in itertools.pairwise([*self.times_s, time.monotonic()]))
+        return max(end - start for start, end in itertools.pairwise([*self.times_s, self.watch.elapsed_s()]))
 
 
 def await_writes(writers: list[Writer], count: int) -> None:

@@ -1,7 +1,6 @@
 """Under client load, a cluster enables TLS and users, renews its certificates, and disables TLS again."""
 
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from tests.support.real_nodes import wait_for_ready_line
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster, serve_command
+from comity.ops.stopwatch import Stopwatch
 from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)
@@ -60,10 +60,10 @@ class Clients:
 
     def _work(self, number: int) -> None:
         client: Any = None
-        turn, written = number, 0
+        turn, written, watch = number, 0, Stopwatch()
         while not self.over:
             written += 1
-            deadline_s, last_error = time.monotonic() + REQUEST_TIMEOUT_S, ""
+            deadline_s, last_error = watch.elapsed_s() + REQUEST_TIMEOUT_S, ""
             while True:
                 try:
                     client = client or self._connect(turn)
@@ -73,7 +73,7 @@ class Clients:
                     break
                 except (redis.RedisError, OSError) as error:
                     client, turn, last_error = None, turn + 1, f"{type(error).__name__}: {error}"
-                if time.monotonic() > deadline_s:
+                if watch.elapsed_s() > deadline_s:
                     self.failed.append(last_error)
                     break
 

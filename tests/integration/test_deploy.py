@@ -42,7 +42,6 @@ MAX_PAUSE_S = 5
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     with Hosts(tmp_path, 5) as made:
         yield made
-        made.print_journals()
 
 
 def report(hosts: Hosts, command: str) -> dict:
@@ -397,7 +396,6 @@ def shared_hosts(tmp_path: Path) -> Iterator[Hosts]:
         interrupted(hosts, f"{install} --backup {BACKUP} --yes", lambda _: hosts.process(2))
         as_admin(hosts, 1, lambda each: each.set("k", "v"), db=1)
         yield hosts
-        hosts.print_journals()
 
 
 @pytest.mark.soak

@@ -19,7 +19,6 @@ FRONT = "comity-etcd"
 def hosts(tmp_path):
     with Hosts(tmp_path, 3) as made:
         yield made
-        made.print_journals(15)
 
 
 def etcdctl(hosts: Hosts, host: int, words: str) -> str:

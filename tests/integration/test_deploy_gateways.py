@@ -28,7 +28,6 @@ RANDOM_BYTES = 1 << 20
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     with Hosts(tmp_path, 5) as made:
         yield made
-        made.print_journals(15)
 
 
 def call(hosts: Hosts, host: int, *words: str | bytes) -> object:

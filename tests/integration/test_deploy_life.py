@@ -24,7 +24,6 @@ MEMORY_BYTES = 700 << 20
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     with Hosts(tmp_path) as made:
         yield made
-        made.print_journals(15)
 
 
 def write(hosts: Hosts, keys: list[str]) -> None:

@@ -31,7 +31,6 @@ MAX_PAUSE_S = 10
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     with Hosts(tmp_path, 6) as made:
         yield made
-        made.print_journals(15)
 
 
 def install_by_the_released_page(hosts: Hosts) -> None:

@@ -13,6 +13,7 @@ from tests.support.waiting import until
 from comity.ops.follow import redis_block
 from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
 from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
+from comity.ops.stopwatch import Stopwatch
 from comity.ops.transfer.connection import BulkConnection
 from comity.ops.transfer.servers import SourceServers, source_options
 from comity.store.types.json.stored import text_of
@@ -45,9 +46,9 @@ class Mirror:
                 self.data[name] = value if isinstance(value, bytes) and len(value) < 100 else None, expires_ms
 
     def run_until(self, condition):
-        deadline = time.monotonic() + 30
+        watch = Stopwatch()
         while not condition():
-            assert time.monotonic() < deadline, self.source.position()
+            assert watch.elapsed_s() < 30, self.source.position()
             self.step()
 
     def assert_equals(self, *ports, databases=(0,)):

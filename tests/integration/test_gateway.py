@@ -27,7 +27,7 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
         try:
             gateway.start()
-            until("the gateway is healthy", gateway.healthy, 20)
+            until("the gateway is healthy", gateway.healthy)
             addresses = [each.endpoint.redis_address for each in cluster.nodes]
             with (
                 gateway.client(10.0) as client,
@@ -70,7 +70,7 @@ def test_gateway_holds_a_stock_client_through_an_outage_but_not_comitys_own() ->
         stock = redis.Connection(host="127.0.0.1", port=endpoint.redis_port, db=1, socket_timeout=30)
         try:
             gateway.start()
-            until("the gateway is healthy", gateway.healthy, 20)
+            until("the gateway is healthy", gateway.healthy)
             for args in (("CONFIG", "SET", "comity-outage", "wait"), ("SET", "n", 0)):
                 stock.send_command(*args)
                 assert stock.read_response() == b"OK"
@@ -103,8 +103,7 @@ def test_wiped_gateway_serves_again_and_stores_no_value_of_an_isolated_database(
 
         def push() -> int:
             gateway.start()
-            # A wiped gateway restarts itself once or twice before it serves.
-            until("the gateway is healthy", gateway.healthy, 3 * 30)
+            until("the gateway is healthy", gateway.healthy)
             with gateway.client(10.0) as client:
                 return client.rpush("jobs", "a-private-value")
 

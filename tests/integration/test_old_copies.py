@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.cli_output import output_of, run_in_process
-from tests.support.real_nodes import TIMEOUT_S, NodeProcess, running_cluster, running_node
+from tests.support.real_nodes import NodeProcess, running_cluster, running_node
 from tests.support.waiting import until
 
 
@@ -132,6 +132,5 @@ def test_gateway_of_an_abandoned_history_stops_until_its_directory_is_emptied(tm
         for _ in range(2):
             assert "start it on an empty one" in output_after_stopping(gateway)
         shutil.rmtree(gateway.data)
-        # A wiped gateway restarts itself once or twice before it serves.
-        gateway.start().ready(3 * TIMEOUT_S)
+        gateway.start().ready()
         assert gateway.call("MGET", "price", "lock", "stock") == [b"after", b"A", None]

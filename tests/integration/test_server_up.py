@@ -24,6 +24,7 @@ from tests.support.real_nodes import TIMEOUT_S, NodeProcess, RespConnection
 from tests.support.waiting import until
 
 from comity.ops import cluster_lookup
+from comity.ops.stopwatch import Stopwatch
 
 
 class Up:
@@ -288,12 +289,12 @@ def test_up_exits_with_reason_when_port_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 2))
         taken.listen()
-        began = time.monotonic()
+        watch = Stopwatch()
         done = run_in_process("up", "--base-port", base, "--data", tmp_path / "data")
     assert done.returncode == 1
     assert done.stdout == ""
     assert f"cannot listen on the Redis port 127.0.0.1:{base + 2}: Address already in use" in done.stderr
-    assert time.monotonic() - began < TIMEOUT_S / 2
+    assert watch.elapsed_s() < TIMEOUT_S / 2
 
 
 def test_memory_engine_warns_of_data_loss(tmp_path: Path) -> None:

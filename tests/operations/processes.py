@@ -12,6 +12,9 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from comity.ops.stopwatch import Stopwatch
+from comity.system.polling import attempts
+
 RESTARTS = 75
 """The exit code of a node that wanted to execute itself again."""
 KILLED = -signal.SIGKILL
@@ -78,7 +81,8 @@ class Process:
                 os.kill(self._child.pid, number)
 
     def result(self, timeout_s: float | None = TIMEOUT_S) -> Result:
-        if not wait([self._child.sentinel], timeout_s):
+        turns = attempts(timeout_s, 0, Stopwatch().elapsed_s) if timeout_s else itertools.count()
+        if not any(wait([self._child.sentinel], 1) for _ in turns):
             self.signal()
             raise AssertionError(f"{self.log.name} has not ended within {timeout_s:g} s")
         with _LOCK:

@@ -108,7 +108,7 @@ class Machines:
 
     def finish(self, name, unless=""):
         """Wait for a process to exit, and return whether it has succeeded."""
-        self._processes[name].join(TIMEOUT_S)
+        until(f"{name} exits", lambda: not self.is_running(name), TIMEOUT_S)
         code = self._processes[name].exitcode
         assert code == 0 or (code and unless and unless in self.log(name)), self.log(name)
         return code == 0

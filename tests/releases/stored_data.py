@@ -22,6 +22,7 @@ from comity.chaos.ports import free_ports
 from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES
 from comity.node.runtime.messages.scrub import ScrubStatus
 from comity.ops.settled import wait_until_settled
+from comity.ops.stopwatch import Stopwatch
 from comity.server.charters import read_charter_file, read_signing_key_file
 
 TODAY = Program()
@@ -125,7 +126,7 @@ def assert_has_acknowledged_writes(nodes, manifest):
 
 def assert_work_ends(nodes, manifest, expected):
     """The migrations of such a fixture end and lose nothing, and its replicas agree."""
-    wait_until_settled(partial(contents.statuses, nodes), TIMEOUT_S)
+    wait_until_settled(partial(contents.statuses, nodes), TIMEOUT_S, Stopwatch().elapsed_s)
     for name, migration in manifest["migrations"].items():
         found = contents.keyspace_info(nodes[-1], name)
         assert (len(found["shards"]), found.get("move")) == (migration["shards"], None), found

@@ -35,6 +35,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from tests.process_logs import EXPORTERS
 from tests.releases.old_sources import ROOT
 from tests.support import host_image
 from tests.support.host_image import write
@@ -110,11 +111,18 @@ class Hosts:
                 host_image.create(self.root(host), self.directory / "ssh")
             self.boot(*self.numbers)
         except BaseException:
-            self.__exit__()
+            self._end()
             raise
+        EXPORTERS.append(self.export_journals)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, failure: object, *_: object) -> None:
+        EXPORTERS.remove(self.export_journals)
+        if failure:
+            self.export_journals()
+        self._end()
+
+    def _end(self) -> None:
         self._keeper.communicate(b"\n")
         for process in self._booted.values():
             process.wait()
@@ -283,10 +291,16 @@ class Hosts:
         finally:
             self.run(f"ip link set port{host} master bridge")
 
-    def print_journals(self, lines: int = 40) -> None:
-        """Print the end of what comity's services have logged on each host that is on."""
-        for host in self._booted:
-            self.on(host, f"journalctl -q -u 'comity*' --lines {lines} || true")
+    def export_journals(self) -> None:
+        """Write what comity's services have logged on each running host to journal-N.log, also if it is cut
+        off. A failed test shows these files.
+        """
+        for host, nspawn in self._booted.items():
+            with suppress(AssertionError), (self.directory / f"journal-{host}.log").open("wb") as log:
+                enter = ["nsenter", "--target", str(child_of(child_of(nspawn.pid))), "--mount", "--pid"]
+                subprocess.run(
+                    [*enter, "journalctl", "-q", "-u", "comity*"], stdout=log, stderr=log, check=False
+                )
 
 
 def wait_for_the_backup(hosts: Hosts) -> float:

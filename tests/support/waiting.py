@@ -1,7 +1,12 @@
-"""Waits for a condition, in real time or in the virtual time of an in-memory cluster."""
+"""Waits for a condition, in real time or in the virtual time of an in-memory cluster.
+
+A `Stopwatch` measures the limits in real time, so they last longer while the machine starves the processes.
+"""
 
 import asyncio
 import time
+
+from comity.ops.stopwatch import Stopwatch
 
 TIMEOUT_S = 30.0
 LONGEST_PAUSE_S = 0.05
@@ -13,7 +18,7 @@ def until(what, probe, timeout_s=TIMEOUT_S, *, retry_on=(), pause_s=0.01):
     An exception in `retry_on` counts as a false value, and becomes the cause of the failure. `pause_s` is
     the first pause: raise it for an expensive probe.
     """
-    cause = None
+    cause, began_s = None, time.monotonic()
     for pause in _pauses(pause_s, timeout_s):
         time.sleep(pause)
         try:
@@ -21,7 +26,9 @@ def until(what, probe, timeout_s=TIMEOUT_S, *, retry_on=(), pause_s=0.01):
                 return answer
         except retry_on as error:
             cause = error
-    raise AssertionError(f"not within {timeout_s:g} s: {what}") from cause
+    failure = AssertionError(f"not within {timeout_s:g} s: {what}")
+    failure.add_note(f"With the time that starvation added, it waited {time.monotonic() - began_s:.1f} s.")
+    raise failure from cause
 
 
 async def async_until(probe, timeout_s=10.0):
@@ -36,9 +43,9 @@ async def async_until(probe, timeout_s=10.0):
 
 def _pauses(pause_s, timeout_s):
     """Yield the pause before each attempt. Pauses grow, so that a long wait costs little CPU."""
-    deadline_s = time.monotonic() + timeout_s
     yield 0
-    while time.monotonic() < deadline_s:
+    watch = Stopwatch()
+    while watch.elapsed_s() < timeout_s:
         yield pause_s
         pause_s = max(pause_s, min(pause_s * 1.2, LONGEST_PAUSE_S))
 

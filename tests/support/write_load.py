@@ -9,7 +9,6 @@ with Load(hosts, password, ca) as load:
 import itertools
 import os
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -21,6 +20,7 @@ from tests.support.hosts import COMMAND_TIMEOUT_S, Hosts
 from tests.support.waiting import until
 
 import comity
+from comity.ops.stopwatch import Stopwatch
 
 WRITE_INTERVAL_S = 0.1
 
@@ -38,8 +38,9 @@ class Load:
         self._url, self._ca = f"rediss://{user}:{password}@{addresses}", str(ca)
         self._threads = ThreadPoolExecutor(2, initializer=hosts.enter_network)
         self._stopping = threading.Event()
+        self._watch = Stopwatch()
         self.acknowledged: list[tuple[str, float]] = []
-        """Each key, with the time of its acknowledgement."""
+        """Each key, with the stopwatch's time at its acknowledgement."""
 
     def __enter__(self) -> Load:
         self._writing = self._threads.submit(self._write)
@@ -58,7 +59,7 @@ class Load:
             for number in itertools.count():
                 with suppress(redis.RedisError):
                     client.set(key := f"{prefix}:{number}", key)
-                    self.acknowledged.append((key, time.monotonic()))
+                    self.acknowledged.append((key, self._watch.elapsed_s()))
                 if self._stopping.wait(WRITE_INTERVAL_S):
                     return
 

@@ -16,7 +16,7 @@ COPIES = {
     "tests.support.waiting": (
         r"while (not |.* != ).*:\n( +assert .*\n)? +(time|await asyncio)\.sleep\(|import .*\bwait_until\b",
         "while not done():\n    time.sleep(1)",
-        set(),
+        {"unit/ops/test_stopwatch.py"},
     ),
     "settle() or change() of a cluster, or tests.support.settling": (
         # Outside an assertion, a comparison with this state is a wait.
@@ -24,6 +24,12 @@ COPIES = {
         'until("the split", lambda: info()["state"] == "active")',
         # The first checks a promise at one moment, and the second has a stub that lists keyspaces.
         {"operations/actions/copies.py", "unit/ops/test_probe_rate.py"},
+    ),
+    "comity.ops.stopwatch": (
+        r"assert time\.monotonic\(\) (- \w+ )?<",
+        "assert time.monotonic() - began_s < 3",
+        # The first runs in virtual time, and the second compares with a timeout in real time.
+        {"public_bugs/programs/lock_waiters.py", "unit/ops/test_local_child.py"},
     ),
     "comity.chaos.ports": (r"def _?(free|unused)_\w*ports?\(", "def free_port():", set()),
     "comity.chaos.cluster or tests.support.real_nodes": (

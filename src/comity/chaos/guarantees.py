@@ -23,6 +23,7 @@ from comity.checkers.inputs import write_history
 from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.checkers.recorder import Recorder
 from comity.ops.outcomes import outcome_of
+from comity.ops.stopwatch import Stopwatch
 from comity.simulator.sim_profiles import TRIALS
 
 KEY_COUNT = 6
@@ -143,7 +144,7 @@ class _CounterClient(Worker):
 
 def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[str]]) -> None:
     """Run each keyspace's creation command, with retries. Raise `NotConverged` on timeout."""
-    deadline = time.monotonic() + CREATE_TIMEOUT_S
+    watch = Stopwatch()
     with connect(*address, 10.0) as client:
         for name, command in commands.items():
             while True:
@@ -153,7 +154,7 @@ def create_keyspaces(address: tuple[str, int], commands: Mapping[str, Sequence[s
                 except redis.RedisError as error:
                     if "there is a keyspace" in str(error):
                         break
-                    if time.monotonic() > deadline:
+                    if watch.elapsed_s() > CREATE_TIMEOUT_S:
                         raise NotConverged(f"keyspace {name} was not created: {error}") from None
                     time.sleep(0.2)
 
@@ -236,10 +237,10 @@ class KeyspaceWorkload(RecordedWorkload):
         not. Call this after all faults are healed.
         """
         problems = []
-        deadline = time.monotonic() + CONVERGE_TIMEOUT_S
+        watch = Stopwatch()
         for name in (name for name, trial in TRIALS.items() if trial.converges):
             while len(set((found := _digests(cluster, name)).values())) != 1:
-                if time.monotonic() > deadline:
+                if watch.elapsed_s() > CONVERGE_TIMEOUT_S:
                     each = ", ".join(f"node {number}: {digest[:40]}" for number, digest in found.items())
                     problems.append(f"keyspace {name}: the replicas did not converge: {each}")
                     break

@@ -26,6 +26,7 @@ from comity.chaos.workload_keys import Keys
 from comity.checkers.history import History, Outcome
 from comity.checkers.inputs import JsonLinesWriter
 from comity.checkers.recorder import Recorder
+from comity.ops.stopwatch import Stopwatch
 
 READ_BATCH_SIZE = 500
 READ_TIMEOUT_S = 60.0
@@ -133,7 +134,7 @@ class Workload:
         Raise `NotConverged` if reads still fail after `READ_TIMEOUT_S`.
         """
         keys = list(dict.fromkeys(str(operation.key) for operation in self.history().operations))
-        deadline = time.monotonic() + READ_TIMEOUT_S
+        watch = Stopwatch()
         start = turn = 0
         while start < len(keys):
             chunk = keys[start : start + READ_BATCH_SIZE]
@@ -142,7 +143,7 @@ class Workload:
             try:
                 self._read(host, port, chunk)
             except redis.RedisError as error:
-                if time.monotonic() > deadline:
+                if watch.elapsed_s() > READ_TIMEOUT_S:
                     raise NotConverged(
                         f"reads on {host}:{port} still fail after all faults were healed: {error}"
                     ) from None

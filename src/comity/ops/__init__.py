@@ -22,6 +22,6 @@ The other modules, by subject:
     Backups              backup_control, backup_common, backup_place
     Diagnosis            scrub, support_bundle, audit_logs
     Clients              shell, bench, connecting
-    Child processes      processes, progress_file
+    Child processes      processes, progress_file, stopwatch
     Messages             errors, manual, manual_search
 """

@@ -3,9 +3,11 @@
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+
+from comity.ops.stopwatch import Stopwatch
+from comity.system.polling import attempts
 
 STOP_TIMEOUT_S = 15.0
 EXIT_REASON_BYTES = 16 << 10
@@ -212,9 +214,8 @@ class ServerProcess:
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float, what: str, pause_s: float = 0.02) -> None:
-    """Poll `condition` until it returns a true value. After the timeout, raise `TimeoutError` with `what`."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {timeout_s:g} s for {what}")
-        time.sleep(pause_s)
+    """Poll `condition` until it returns a true value. Raise `TimeoutError` with `what` once a `Stopwatch`
+    shows `timeout_s`.
+    """
+    if not any(condition() for _ in attempts(timeout_s, pause_s, Stopwatch().elapsed_s)):
+        raise TimeoutError(f"waited {timeout_s:g} s for {what}")

@@ -14,18 +14,19 @@ from tests.support.waiting import until
 import comity
 from comity.chaos.cluster import Cluster
 from comity.client.leases import Lease
+from comity.ops.stopwatch import Stopwatch
 
 
 def test_call_to_unresponsive_node_fails_by_deadline(connect: Connect, proxy: FaultyProxy) -> None:
     client = connect(call_s=0.2)
     until("an answer", lambda: answers(client))
     proxy.silent = True
-    began_s = time.monotonic()
+    watch = Stopwatch()
     with pytest.raises(comity.UnknownOutcomeError):
         client.pipeline().set("a", 1).execute()
     with pytest.raises(comity.NotDoneError):
         client.incr("count")
-    assert time.monotonic() - began_s < 3
+    assert watch.elapsed_s() < 3
 
 
 def answers(client: Any) -> bool:

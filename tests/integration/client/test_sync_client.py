@@ -13,6 +13,7 @@ from tests.support.waiting import until
 import comity
 from comity.chaos.cluster import Cluster
 from comity.client import leases
+from comity.ops.stopwatch import Stopwatch
 
 pytestmark = pytest.mark.slow
 
@@ -33,20 +34,20 @@ def test_client_discovers_all_nodes_from_one_address(cluster: Cluster) -> None:
 
 
 def test_writes_apply_exactly_once_across_leader_kills(cluster: Cluster) -> None:
-    written, waits = [0] * 8, [0.0] * 8
+    written, waits, watch = [0] * 8, [0.0] * 8, Stopwatch()
     with client_of(cluster) as client:
         client.ping()
         ended = threading.Event()
 
         def write(number: int) -> None:
             while not ended.is_set():
-                began_s = time.monotonic()
+                began_s = watch.elapsed_s()
                 client.incr("count")
                 with client.pipeline() as pipe:
                     pipe.incr("first").incr("second").execute()
                 with client.pipeline(transaction=False) as pipe:
                     pipe.incr("third").get("third").execute()
-                waits[number] = max(waits[number], time.monotonic() - began_s)
+                waits[number] = max(waits[number], watch.elapsed_s() - began_s)
                 written[number] += 1
 
         def await_progress() -> None:

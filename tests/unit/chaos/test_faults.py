@@ -2,7 +2,6 @@
 
 import random
 import sys
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Any, cast
@@ -15,6 +14,7 @@ from comity.chaos.cluster import Cluster
 from comity.chaos.faults import FAULT_FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
 from comity.chaos.workload_keys import Keys, Kind, kind_of
 from comity.ops.processes import ProcessFailed, ServerProcess
+from comity.ops.stopwatch import Stopwatch
 
 
 class FakeNode:
@@ -223,10 +223,10 @@ def test_a_process_that_does_not_stop_is_killed_and_reported(tmp_path: Path) -> 
     process = sleeper(tmp_path, STUBBORN)
     process.start()
     until("the process", lambda: process.tail(1) == "up", 10)
-    began = time.monotonic()
+    watch = Stopwatch()
     with pytest.raises(ProcessFailed, match="did not stop"):
         process.stop(timeout_s=0.3)
-    assert time.monotonic() - began < 10
+    assert watch.elapsed_s() < 10
     assert not process.running
 
 

@@ -32,6 +32,7 @@ from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
 from comity.ops.profile import has_profile
 from comity.ops.settled import POLL_S, Statuses, cancellations, decoded, refused_keyspaces, unsettled_reasons
+from comity.ops.stopwatch import Stopwatch
 from comity.parsing import read_password
 from comity.parsing.addresses import host_in, join_address
 from comity.server.listener import bind_remedy
@@ -212,7 +213,7 @@ class LocalCluster:
 
         Return False if at least half of the nodes have failed, on a timeout, or if a stop is requested.
         """
-        deadline_s = time.monotonic() + READY_TIMEOUT_S
+        watch = Stopwatch()
         slow_start_s = time.monotonic() + SLOW_START_S
         queried = checked_members = False
         while not self.stopping:
@@ -227,7 +228,7 @@ class LocalCluster:
                 checked_members = self._warn_missing_members()
             if not waiting:
                 return True
-            if time.monotonic() > deadline_s:
+            if watch.elapsed_s() > READY_TIMEOUT_S:
                 print_status(
                     f"not ready within {READY_TIMEOUT_S:g} s: nodes {waiting}; see {self.data}/node-*.log"
                 )
