@@ -1,7 +1,7 @@
 """Large values and replies in leaderless keyspaces, on three real nodes with default settings.
 
 An overloaded node may reject requests, but must not exceed its memory limit, exit, or lose acknowledged
-writes.
+writes. In CI, `unit/node/groups/test_keyed_memory_bounds.py` checks the same limits in virtual time.
 """
 
 import threading
@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.soak
 
 LONG = 15_000_000
 MAX_MEMORY_MB = 1500
@@ -62,7 +64,6 @@ def check(nodes: Nodes) -> None:
     assert max(peak_memory_mb(nodes)) < MAX_MEMORY_MB, peak_memory_mb(nodes)
 
 
-@pytest.mark.soak
 def test_setrange_amplification_stays_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "paxos")
@@ -75,7 +76,6 @@ def test_setrange_amplification_stays_within_memory_limit(tmp_path: Path) -> Non
         check(nodes)
 
 
-@pytest.mark.soak
 def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "quorum")
@@ -94,7 +94,6 @@ def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> Non
         check(nodes)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_pipelined_reads_of_large_value_stay_within_memory_limit(kind: str, tmp_path: Path) -> None:
     length = LONG if kind != "gossip" else 4_000_000

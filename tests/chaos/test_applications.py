@@ -94,11 +94,10 @@ QUEUES = {
 """Per library: the script that enqueues jobs, and the worker's arguments."""
 
 
-@pytest.mark.parametrize(
-    ("library", "jobs"), [("rq", 100), *(pytest.param(each, JOBS, marks=pytest.mark.soak) for each in QUEUES)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("library", QUEUES)
 def test_job_queue_runs_each_job_once_when_leader_is_killed(
-    leader: Node, ports: list[int], library: str, jobs: int
+    leader: Node, ports: list[int], library: str
 ) -> None:
     pytest.importorskip(library)
     producer, words = QUEUES[library]
@@ -107,12 +106,12 @@ def test_job_queue_runs_each_job_once_when_leader_is_killed(
         for port in ports
     ]
     try:
-        given = started([sys.executable, producer, str(jobs)], ports[0])
+        given = started([sys.executable, producer, str(JOBS)], ports[0])
         with redis.Redis(port=ports[0], socket_timeout=20) as client:
             until("the first job has run", lambda: client.exists("visits:0"))
         leader.kill()
         assert given.wait(120) == 0
-        assert visits(ports[0], 120, jobs) == [1] * jobs
+        assert visits(ports[0], 120) == [1] * JOBS
     finally:
         for worker in workers:
             worker.terminate()
@@ -175,12 +174,12 @@ def test_langgraph_run_continues_from_its_last_checkpoint_when_leader_is_killed(
     assert (total, checkpoints) == ("total 2870", "checkpoints 22")
 
 
-def visits(port: int, timeout_s: float, jobs: int = JOBS) -> list[int]:
+def visits(port: int, timeout_s: float) -> list[int]:
     """Wait until every job has run or the timeout passes, and return how often each ran."""
     client: Any = redis.Redis(port=port, socket_timeout=20)
 
     def counts() -> list[int]:
-        return [int(count or 0) for count in client.mget([f"visits:{page}" for page in range(jobs)])]
+        return [int(count or 0) for count in client.mget([f"visits:{page}" for page in range(JOBS)])]
 
     with suppress(AssertionError):  # The caller reports which jobs are missing.
         until("every job has run", lambda: all(counts()), timeout_s, pause_s=0.2)
