@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 from tests.support.import_sources import FAR_MS, LIBRARY, contents, raw_client
 from tests.support.local_source import LocalSource
+from tests.support.tiers import soak_except
 from tests.support.waiting import until
 
 import comity
@@ -83,7 +84,7 @@ def test_destination_equals_a_reference_after_random_writes_flushes_and_restarts
                 assert target.report.is_complete
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", soak_except(range(4), 0, 1))
 def test_copy_in_steps_keeps_up_with_writes_and_sends_only_those_behind_it(
     source, socket_path, destination, monkeypatch, seed
 ):

@@ -234,6 +234,7 @@ def test_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
+@pytest.mark.soak_combinations("follower-linearizable")
 def test_node_memory_is_bounded_when_client_does_not_read(node: NodeProcess, level: str) -> None:
 
     def resident() -> int:

@@ -44,6 +44,7 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("transaction", [False, True])
+@pytest.mark.soak_combinations
 def test_a_pipeline_that_makes_progress_may_outlast_the_deadline(
     connect: Connect, proxy: FaultyProxy, transaction: bool
 ) -> None:

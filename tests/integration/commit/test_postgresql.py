@@ -79,6 +79,7 @@ def test_total_is_kept_when_the_coordinator_is_killed_at_each_step(bank, place, 
 
 
 @pytest.mark.parametrize(("crash_point", "moved", "points"), [(10, 0, 6), (11, 1, 8)])
+@pytest.mark.soak_combinations
 def test_total_is_kept_when_recovery_is_killed_at_each_step(bank, place, crash_point, moved, points):
     for point in range(points):
         assert is_killed(bank, place, crash_point)
