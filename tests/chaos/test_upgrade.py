@@ -25,8 +25,6 @@ def earlier(tmp_path: Path) -> Path:
     package = shutil.copytree(Path(comity.__file__).parent, tmp_path / "earlier" / "comity", ignore=drafts)
     with (package / "formats" / "versions.py").open("a") as file:
         file.write("SUPPORTED = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)\n")
-        # A release from before that format neither gets nor awaits the notices of a forming cluster.
-        file.write("WITH_FORMATION = WITH_FORMATION if WITH_FORMATION <= SUPPORTED.newest else 1 << 30\n")
     return package.parent
 
 

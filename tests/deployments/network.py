@@ -20,7 +20,6 @@ from comity.ops.transfer.connection import connection_pool
 from comity.replica import Done
 from comity.server.admin import routes as admin
 from comity.server.node import Node
-from comity.server.peers.cluster_key import needs_clear_text
 
 SECOND_NS = 1_000_000_000
 RECONNECT_NS = SECOND_NS // 4
@@ -123,8 +122,7 @@ class NodeProcess:
         if turn.links is not None:
             self.wanted_links = turn.links
         if turn.cluster_key and not self.cluster_key.is_from_settings:
-            in_clear = needs_clear_text(host.context.format, is_new=host.reconciler.cluster_version.is_new)
-            self.cluster_key.write(turn.cluster_key, in_clear=in_clear)
+            self.cluster_key.write(turn.cluster_key)
             self.cluster_key.text = turn.cluster_key
         if host.fatal is not None:
             self.kill()

@@ -10,7 +10,6 @@ from tests.deployments.network import Network, NodeProcess
 from comity.node.runtime.messages.formation import KIND_FORMATION
 from comity.replica import AddMember, Done, Member
 from comity.server.config import ServerConfig
-from comity.server.peers.cluster_key import ClusterKeyFile
 from comity.server.replacement import Replacement
 
 pytestmark = pytest.mark.slow
@@ -231,24 +230,6 @@ def test_node_without_a_key_joins_by_choice_or_a_mixed_cluster_and_stays(
     site.start(4, joining=True)
     assert site.serves()
     assert site.call(4, "GET", "card") == b"a secret value"
-
-
-def test_node_that_restarts_before_its_cluster_forms_never_stores_the_key_in_clear(new_site, monkeypatch):
-    site, write, in_clear = new_site(), ClusterKeyFile.write, []
-
-    def record(self, text, **options):
-        in_clear.append(options.get("in_clear", False))
-        write(self, text, **options)
-
-    monkeypatch.setattr(ClusterKeyFile, "write", record)
-    for node in site.ids:
-        site.start(node, **site.key())
-        site.network.run_nodes(0.3)
-        site.kill(node)
-    for node in site.ids:
-        site.start(node, **site.key())
-    assert site.serves()
-    assert set(in_clear) == {False}
 
 
 def test_rebuilt_node_keeps_its_encrypted_cluster_key(new_site):

@@ -12,7 +12,6 @@ from tests.support.tiers import soak_except
 import comity
 from comity.cli.import_report import problem_lines
 from comity.formats.resp import as_mapping
-from comity.formats.versions import REQUIRES_FINALIZE
 from comity.ops.diff import comparison
 from comity.ops.errors import CommandError
 from comity.ops.follow import search_indexes
@@ -237,9 +236,7 @@ def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():
         create_arguments([b"fields", []])
 
 
-@pytest.mark.parametrize(
-    ("error", "count"), [("NOPERM no", 1), ("ERR unknown command 'FT._LIST'", 0), (REQUIRES_FINALIZE, 0)]
-)
+@pytest.mark.parametrize(("error", "count"), [("NOPERM no", 1), ("ERR unknown command 'FT._LIST'", 0)])
 def test_denied_listing_is_not_taken_for_an_empty_one(error, count):
     assert len(_read(lambda *_: redis.ResponseError(error), [], is_comity=False)) == count
 

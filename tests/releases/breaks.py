@@ -43,6 +43,16 @@ BREAKS = [
         interfaces=(r"python comity\.simulator\.campaign\.MutantSearch lost \.to_json$",),
     ),
     Break("A saved case has a server's features by default", "For its former timing, set each to `false`"),
+    Break(
+        "No tool misreads an old node",
+        "The tools need nodes of 0.9.0 or later",
+        interfaces=("error phrase: '`ONIDLE`' is gone",),
+    ),
+    Break(
+        "A protocol needs no rule for peers that cannot exist",
+        "`CoreContext.all_confirm_by_default` is gone",
+        interfaces=(r".*CoreContext.*all_confirm_by_default",),
+    ),
 ]
 
 

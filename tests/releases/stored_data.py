@@ -19,11 +19,12 @@ from tools.fixtures.contents import format_in_force
 from tools.fixtures.program import Program
 
 from comity.chaos.ports import free_ports
-from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES
+from comity.formats.versions import SUPPORTED
 from comity.node.runtime.messages.scrub import ScrubStatus
 from comity.ops.settled import wait_until_settled
 from comity.ops.stopwatch import Stopwatch
 from comity.server.charters import read_charter_file, read_signing_key_file
+from comity.store.old_formats import WITH_SPARED_KEYSPACES
 
 TODAY = Program()
 MANIFESTS = {

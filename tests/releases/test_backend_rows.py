@@ -12,6 +12,7 @@ from tests.support.shared_processes import SharedProcesses
 from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
 from comity.node.groups.external.layout import DIVIDED
 from comity.protocols.engine.contract import Row
+from comity.store.old_formats import WITH_SPARED_KEYSPACES
 
 FIXTURES = {path.stem: json.loads(path.read_text()) for path in Path(__file__).parent.glob("backends/*.json")}
 UNDONE_CHANGES = [
@@ -46,6 +47,8 @@ def test_rows_are_attached_without_their_cluster(name):
     cluster.foreign.fences["old"], cluster.foreign.rows["old"] = 1, rows_of(fixture)
     cluster.foreign.version += 1
     cluster.migrate("ATTACH far URL simulated://engine" + (" ID old" if fixture["format"] < 13 else ""))
+    if fixture["format"] < WITH_SPARED_KEYSPACES:  # Every flush spares rows that have no mark.
+        assert cluster.pipe("FLUSHALL") == b"+OK\r\n"
     assert {command: cluster.pipe(command).decode() for command in fixture["replies"]} == fixture["replies"]
 
 

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from itertools import count
 
 import pytest
-from tests.releases.old_sources import LAST, NINTH, SEVENTH, environment_of
+from tests.releases.old_sources import LAST, SEVENTH, TENTH, environment_of
 from tests.support.cli_output import output_of
 from tests.support.real_nodes import DisposableProcess
 
@@ -70,7 +70,7 @@ def test_rolling_deploy_can_be_rolled_back_until_it_is_finalized(processes):
     start(released, 16, awaited=f"the rows have format {SUPPORTED.newest}")
 
 
-@pytest.mark.parametrize("release", [pytest.param(SEVENTH, marks=pytest.mark.soak), NINTH])
+@pytest.mark.parametrize("release", [pytest.param(SEVENTH, marks=pytest.mark.soak), TENTH])
 def test_older_backend_opens_only_after_its_processes_have_stopped_and_it_is_raised(processes, release):
     released, start = environment_of(release), processes.start
     old = start(released)

@@ -1,7 +1,7 @@
 """`comity up` copies the directories of an old release before its nodes raise them."""
 
 import pytest
-from tests.releases.old_sources import LAST, NINTH
+from tests.releases.old_sources import LAST, TENTH
 from tools.fixtures.archive import FIXTURES, unpack
 
 from comity.ops.errors import CommandError
@@ -16,7 +16,7 @@ def files_in(directory):
     return {each.relative_to(directory): each.read_bytes() for each in found if each.is_file()}
 
 
-@pytest.mark.parametrize("name", ["8432aa15/cluster-killed", f"{NINTH}/encrypted-killed"])
+@pytest.mark.parametrize("name", ["8432aa15/cluster-killed", f"{TENTH}/encrypted-killed"])
 def test_old_data_is_copied_whole_unless_a_node_still_runs(name, tmp_path, monkeypatch):
     unpack(FIXTURES / name, tmp_path)
     before, key = files_in(tmp_path), f"file:{tmp_path}/encryption.key"

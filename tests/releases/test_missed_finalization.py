@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FORMATS, LAST, NINTH, environment_of
+from tests.releases.old_sources import FORMATS, LAST, TENTH, environment_of
 from tests.releases.stored_data import TODAY
 from tools.fixtures.cluster import Cluster
 from tools.fixtures.connections import wait_for
@@ -23,10 +23,10 @@ def has_met_all(node):
 
 
 def test_node_joins_in_the_format_of_its_cluster_and_can_be_rolled_back(tmp_path):
-    old, previous = (Program(source=Path(environment_of(each)["PYTHONPATH"])) for each in (NINTH, LAST))
+    old, previous = (Program(source=Path(environment_of(each)["PYTHONPATH"])) for each in (TENTH, LAST))
     with Cluster(old, tmp_path, free_ports(6)) as cluster:
         nodes = cluster.start()
-        wait_for("the old format", lambda: all(format_in_force(each) == FORMATS[NINTH] for each in nodes))
+        wait_for("the old format", lambda: all(format_in_force(each) == FORMATS[TENTH] for each in nodes))
         cluster.stop()
         cluster.program = previous
         first, *_ = cluster.start()

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.releases.old_sources import FORMATS, FOURTH, RELEASES, environment_of
+from tests.releases.old_sources import FORMATS, RELEASES, TENTH, environment_of
 from tests.releases.stored_data import TODAY, assert_contents, assert_newest_format, assert_replicas_agree
 from tests.support.waiting import until
 from tools.fixtures import contents
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 # The first release needs a library that this version does not install.
 TOO_OLD = [
-    pytest.param(release, marks=() if release == FOURTH else pytest.mark.soak)
+    pytest.param(release, marks=() if release == TENTH else pytest.mark.soak)
     for release in RELEASES[1:]
     if FORMATS[release] < FLOOR
 ]

@@ -1,9 +1,13 @@
 """Write-ahead logs as old releases left them, and an in-memory cluster that starts on such logs."""
 
+import sys
+from contextlib import contextmanager
+
 import msgspec
 from tests.support.memory_cluster import Cluster
 
 from comity.formats import wal
+from comity.formats.versions import FIRST, FLOOR, SUPPORTED, Formats
 from comity.node.storage.wal import HOST_GROUP
 from comity.protocols.raft.records import hard_state_record
 from comity.replica import EntryKind
@@ -30,6 +34,30 @@ def segment(format_: int, entries: list[Entry], first: int = 1, sequence: int = 
     records = [hard_state_record(term, 0), *(entry_record(*each) for each in enumerate(entries, first))]
     frame = [(HOST_GROUP, 0, boot), *((0, each.index, each.data) for each in records)]
     return {wal.segment_name(sequence): wal.encode_frame(sequence, frame)}
+
+
+@contextmanager
+def running_in(number: int, monkeypatch):
+    """Lower the floor, so that a cluster in memory can store data of an older format. Yield its `formats`.
+
+    Only the store and the catalogue behave as they did then.
+    """
+    with monkeypatch.context() as patch:
+        for name, module in list(sys.modules.items()):
+            if name.startswith("comity.") and vars(module).get("FLOOR") is FLOOR:
+                patch.setattr(module, "FLOOR", number)
+        yield Formats(FIRST, number)
+
+
+def restart_with_this_release(cluster: Cluster) -> None:
+    """Stop all nodes, and start them with today's formats."""
+    nodes, cluster.formats = list(cluster.hosts), SUPPORTED
+    for node in nodes:
+        cluster.kill(node)
+    for node in nodes:
+        cluster.start(node)
+    cluster.elect()
+    cluster.run(3000)
 
 
 class OldCluster(Cluster):

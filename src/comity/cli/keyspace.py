@@ -161,8 +161,6 @@ def alter(
     words = _keyspace_args(replication, consistency, replicas, partition, shards, nodes, option)
     if not words:
         fail("keyspace", "nothing to change; pass an option such as --consistency or --shards", 2)
-    if (replication or option) and not drop_siblings:
-        _require_siblings_kept(name, url, replication, parse_options(option))
     _send_change(url, "ALTER", name, *words, drop_siblings=drop_siblings)
     warn_of_namesakes(name, url, parse_options(option).get("url", ""))
     if replication.lower() == "engine" and not shards:
@@ -257,8 +255,6 @@ def drop(
     """
     if delete is None:
         delete = _prompt_delete_keys(name, url)
-    if not (delete or drop_siblings):
-        _require_siblings_kept(name, url, "raft", {})
     _send_change(url, "DROP", name, "DELETE" if delete else "KEEP", drop_siblings=drop_siblings)
     if _finish_change(name, url, wait, gone=True):
         typer.echo(f"dropped: {name}")
@@ -268,28 +264,14 @@ app.command()(stored)
 app.command()(attach)
 
 
-def _require_siblings_kept(name: str, url: str, replication: str, changes: dict[str, str]) -> None:
-    """Exit if a keyspace would keep fewer concurrent values. The previous release does not check that."""
-    from comity.keyspaces.siblings import describe_loss, max_values
-
-    try:
-        present = json.loads(execute(url, "KEYSPACE", "INFO", name))
-        mode, options = present.get("replication", ""), present.get("options", {})
-        after = max_values(replication.lower() or mode, options | changes)
-    except CommandError, ValueError:
-        return  # The change itself reports what is wrong.
-    if loss := describe_loss(name, max_values(mode, options), after):
-        fail("keyspace", f"{loss}: nothing was done; pass --drop-siblings to accept that", 1)
-
-
 def _send_change(url: str, *words: str, drop_siblings: bool) -> None:
     with exit_on_error("keyspace"):
         try:
-            execute(url, "KEYSPACE", *words)
+            execute(url, "KEYSPACE", *words, *([DROP_SIBLINGS] if drop_siblings else []))
         except CommandError as error:
-            if not (drop_siblings and DROP_SIBLINGS in str(error)):
+            if DROP_SIBLINGS not in str(error):
                 raise
-            execute(url, "KEYSPACE", *words, DROP_SIBLINGS)
+            fail("keyspace", str(error).replace(f"add {DROP_SIBLINGS}", "pass --drop-siblings"), 1)
 
 
 def _warn_of_backend_shards(name: str, url: str) -> None:

@@ -96,7 +96,7 @@ def _change_hold(url: str, verb: str) -> None:
     import redis
 
     seen = _members(url)
-    # A node of the earlier release would not know the command.
+    # A node of the earlier release knows of no upgrade.
     upgraded = [each for each in seen if each.status and each.status.upgrade]
     if not upgraded:
         fail("upgrade", f"nothing was done: {_why_no_hold(_upgrade_state(seen), url)}", 1)

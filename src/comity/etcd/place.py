@@ -12,10 +12,8 @@ from comity.client.topology import LINEARIZABLE
 from comity.etcd.connections import Ask
 from comity.etcd.errors import RefusedError
 from comity.formats import phrases
-from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.keyspaces import spared
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
-from comity.observe.status import decode_status
 
 PROTOCOL = "raft"
 LOCK_MS, LOCK_POLL_S = 4000, 0.05
@@ -38,10 +36,7 @@ async def open_map(ask: Ask, keyspace: str, seen_revision: int) -> tuple[bytes, 
     """Create the keyspace if necessary, check it, and send REV.OPEN, which moves the revision ahead after a
     restore. Return the cluster's ID and the revision. Raise `RefusedError`.
     """
-    has_keyspace = await _exists(ask, keyspace)
-    if not (has_keyspace and await ask("EXISTS", map_key(keyspace))):
-        await _require_format(ask)
-    if not has_keyspace:
+    if not await _exists(ask, keyspace):
         await _create(ask, keyspace)
     await check(ask, keyspace)
     cluster = await _cluster_id(ask) or await _create_cluster_id(ask, keyspace, seen_revision)
@@ -65,15 +60,6 @@ async def _exists(ask: Ask, keyspace: str) -> bool:
         if phrases.UNKNOWN_COMMAND in str(error).lower():
             raise RefusedError("the server at --url is not comity") from None
         raise
-
-
-async def _require_format(ask: Ask) -> None:
-    status = decode_status(await ask("COMITY.STATUS", "JSON"))
-    if status.format >= WITH_REVISIONED_MAPS:
-        return
-    if not status.ready:  # It may not know the cluster's format yet.
-        raise redis.ConnectionError(status.health)
-    raise RefusedError(f"etcd's API {phrases.REQUIRES_FINALIZE}")
 
 
 async def _create(ask: Ask, keyspace: str) -> None:

@@ -71,9 +71,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     not 0, since format 15.
     """
     encryption: str = ""
-    """Whether the sender encrypts its data; see `comity.node.groups.encryption_checks`. Earlier releases omit
-    and ignore it.
-    """
+    """Whether the sender encrypts its data; see `comity.node.groups.encryption_checks`."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -1,23 +1,24 @@
 """The cluster format version: one number that covers the log, stored state, snapshots and messages.
 
-`README.md` says what each format changed.
+`README.md` describes today's format, and the old bytes that are still read.
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
 advances when an upgrade is finalized (`comity.node.control.cluster_version`). The format is recorded once per
 WAL segment and in the meta record of a state or snapshot, and peers exchange their supported range in the
 handshake. So messages and most records need no version of their own. Log entries have one from format 8 on.
 
-A new format gets a row there and the next number in `SUPPORTED`. Each behaviour that it changes gets its own
-`WITH_` constant. Fields may be appended to a message or record without a new format, provided that nodes that
-do not know them can ignore them. A speculative run never commits in a log entry of an older format than its
-own (`comity.store.scripts.effects`), so a changed command needs nothing but its constant.
+A new format gets the next number in `SUPPORTED`. Each behaviour that it changes gets its own `WITH_` constant
+here; `comity.store.old_formats` has those up to the floor. Fields may be appended to a message or record
+without a new format, provided that nodes that do not know them can ignore them. A speculative run never
+commits in a log entry of an older format than its own (`comity.store.scripts.effects`), so a changed command
+needs nothing but its constant.
 """
 
 from typing import NamedTuple
 
 from comity.formats import phrases
 
-FLOOR = 16
+FLOOR = 17
 """The oldest format in which a node runs: that of the previous release. `make release` raises it.
 
 Older data is raised when it is opened. Only replayed log entries, stored bytes and Byzantine keyspaces have
@@ -25,35 +26,6 @@ older formats.
 """
 FIRST = 1
 """The initial format."""
-
-# Each is the first format that has its feature. `comity.store.old_formats` has those up to the floor.
-WITH_FORMATION = 17
-WITH_CONFIRMED_CHAIN_READS = 17
-WITH_SHORT_DEADLINES = 17
-WITH_ENCRYPTED_CLUSTER_KEY = 17
-WITH_BIT_LIMIT_ERROR = 17
-WITH_ABORTING_LIMITS = 17
-WITH_IDLE_TIME_ERROR = 17
-WITH_CLUSTER_PAUSE = 17
-WITH_PARTIAL_NOTIFICATIONS = 17
-WITH_WRITE_RATES = 17
-WITH_SHARED_RECEIPTS = 17
-WITH_REPORTED_EVENTS = 17
-WITH_ACKNOWLEDGED_MESSAGES = 17
-WITH_REVOCABLE_VOTES = 17
-WITH_SEARCH_SNAPSHOTS = 17
-WITH_TEMPORARY_DOCUMENTS = 17
-WITH_OVERSIZED_DOCUMENTS = 17
-WITH_POSTINGS = 17
-WITH_SPARED_KEYSPACES = 17
-WITH_REVISIONED_MAPS = 17
-WITH_FLUSH_RECEIPTS = 17
-WITH_LEASE_TTLS = 17
-WITH_CURSOR_ORDERS = 17
-WITH_REPORTED_KEY_COUNTS = 17
-WITH_VALIDATED_COUNTS = 17
-WITH_STRICT_RANGE_OPTIONS = 17
-WITH_ID_GAPS = 17
 
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""

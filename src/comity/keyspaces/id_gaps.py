@@ -11,7 +11,6 @@ probability of about n in 250,000.
 
 from msgspec.structs import replace
 
-from comity.formats.versions import WITH_ID_GAPS
 from comity.keyspaces.catalogue import FIRST_GROUP_ID, Catalogue, IdGaps
 
 UNKNOWN_TERM = 0
@@ -25,8 +24,7 @@ GAP_DIVISOR = 1 << 13
 
 def is_due(catalogue: Catalogue, term: int) -> bool:
     """Return whether a gap must precede the IDs that are allocated in this term of the metadata group."""
-    is_new_term = term == UNKNOWN_TERM or term != (catalogue.id_gaps or NO_GAPS).term
-    return is_new_term and catalogue.format >= WITH_ID_GAPS
+    return term == UNKNOWN_TERM or term != (catalogue.id_gaps or NO_GAPS).term
 
 
 def with_gap(catalogue: Catalogue, term: int, random: int) -> Catalogue:

@@ -4,8 +4,8 @@ The mark is a setting of the keyspace. Formats before 17 have none: FLUSHDB spar
 so does FLUSHALL unless `flushall-keyspaces` is set. Raising the format turns that into marks, so a catalogue
 of either format, whether it is live or in a backup, says which keyspaces a flush has to spare.
 
-A standby can reach format 17 before its follower knows of marks. So a follower has to name the mark `NONE`:
-its CONFIG RESET clears no mark, and its KEYSPACE CREATE gives `ALL` by default.
+A standby may be raised while a follower that knows no marks still copies into it. So a follower has to name
+the mark `NONE`: its CONFIG RESET clears no mark, and its KEYSPACE CREATE gives `ALL` by default.
 """
 
 from collections.abc import Iterable
@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import WITH_SPARED_KEYSPACES
-from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.catalogue import Catalogue, has_marks
 
 SETTING = "comity-spared-from"
 EARLIER_SETTING = "flushall-keyspaces"
@@ -36,14 +35,14 @@ def mark_of(catalogue: Catalogue, name: str) -> str:
     """Return a keyspace's mark. The catalogue does not know Byzantine keyspaces, which always have `ALL`."""
     if not key_prefix(name) or name in catalogue.dropped_with_keys:
         return NONE
-    if catalogue.format < WITH_SPARED_KEYSPACES:
+    if not has_marks(catalogue):
         return _earlier_mark(catalogue)
     return catalogue.settings.get(f"{name}:{SETTING}", NONE)
 
 
 def marks_in(catalogue: Catalogue) -> dict[str, str] | str:
     """Return the part of a catalogue that decides the marks, for comparison."""
-    if catalogue.format < WITH_SPARED_KEYSPACES:
+    if not has_marks(catalogue):
         return _earlier_mark(catalogue)
     return {name: value for name, value in catalogue.settings.items() if name.endswith(SETTING)}
 
@@ -52,7 +51,7 @@ def with_mark(catalogue: Catalogue, name: str, mark: str) -> Catalogue:
     """Return the catalogue with a keyspace's mark. A format without marks stores none."""
     setting = f"{name}:{SETTING}"
     settings = {other: value for other, value in catalogue.settings.items() if other != setting}
-    if mark != NONE and key_prefix(name) and catalogue.format >= WITH_SPARED_KEYSPACES:
+    if mark != NONE and key_prefix(name) and has_marks(catalogue):
         settings[setting] = mark
     return replace(catalogue, settings=settings)
 
@@ -61,7 +60,7 @@ def settings_with_marks(catalogue: Catalogue, static: Iterable[str] = ()) -> dic
     """Return the cluster-wide settings that spare the same keyspaces in a format with marks. `static` names
     the keyspaces that only the nodes' startup settings define.
     """
-    if catalogue.format >= WITH_SPARED_KEYSPACES:
+    if has_marks(catalogue):
         return catalogue.settings
     names = {*filter(catalogue.has_keyspace, catalogue.shard_maps()), *catalogue.desired, *static}
     settings = {name: value for name, value in catalogue.settings.items() if name != EARLIER_SETTING}

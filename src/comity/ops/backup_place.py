@@ -23,7 +23,7 @@ class Weakness(NamedTuple):
 
 
 def find_weakness(reports: Sequence[Report]) -> Weakness | None:
-    """Return the warning for a backup on a disk of a node's machine. Releases before 0.8 cause none."""
+    """Return the warning for a backup on a disk of a node's machine."""
     survey = Survey(reports)
     backups = [each.backup for each in survey.measured.values() if each.backup and each.backup.target]
     newest = min(backups, key=lambda each: each.age_ms, default=None)

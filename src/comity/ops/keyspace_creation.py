@@ -21,15 +21,12 @@ def create_keyspace(
     `send` takes the words of a command. Like this function, it raises `CommandError` for an error reply.
     The keyspace gets the `mark` of the one that it copies.
     """
-    marking: tuple[str, ...] = (phrases.SPARED_FROM, mark) if mark != spared.NONE and key_prefix(name) else ()
+    marking = (phrases.SPARED_FROM, mark) if mark != spared.NONE and key_prefix(name) else ()
     deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
     while True:
         try:
             send("KEYSPACE", "CREATE", name, *definition, *marking)
         except CommandError as error:
-            if marking and phrases.SPARED_FROM in str(error):
-                marking = ()  # The cluster has no marks yet, and spares all named keyspaces.
-                continue
             if phrases.STILL_BEING_REMOVED not in str(error) or time.monotonic() > deadline_s:
                 raise
             time.sleep(RETRY_S)

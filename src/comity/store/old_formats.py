@@ -1,4 +1,4 @@
-"""The cluster formats up to 16 at which a command or the stored state changed.
+"""The cluster formats up to 17 at which a command or the stored state changed.
 
 No node runs in an older format, but three things keep theirs: a log entry, which a lagging follower or a
 restore must apply as the other replicas did; stored state; and a Byzantine keyspace, which runs in the format
@@ -68,3 +68,17 @@ WITH_PASSED_TIMES = 15  # An entry rejects a time that only its log has passed.
 
 WITH_FEED_DIGESTS = 16  # The records of a change feed have digests.
 WITH_INDEXING_WINDOWS = 16  # A step of an index build covers a limited range of hashes.
+
+WITH_ABORTING_LIMITS = 17  # Every limit that is lower than Redis's aborts its whole transaction.
+WITH_BIT_LIMIT_ERROR = 17  # A bit beyond the limit on strings can be read; a write names the limit.
+WITH_CURSOR_ORDERS = 17  # A SCAN cursor names the order in which it visits the keys.
+WITH_IDLE_TIME_ERROR = 17  # OBJECT IDLETIME is an error where no access times are kept.
+WITH_LEASE_TTLS = 17  # COMITY.LEASE.
+WITH_OVERSIZED_DOCUMENTS = 17  # COMITY.DELETEDOCS says whether oversized documents are left.
+WITH_POSTINGS = 17  # A search index stores the postings of its words.
+WITH_REPORTED_EVENTS = 17  # COMITY.REPORT; the effects of SPOP name that command.
+WITH_REVISIONED_MAPS = 17  # The REV commands and their type.
+WITH_SEARCH_SNAPSHOTS = 17  # COMITY.STAMP and COMITY.UNSTAMP.
+WITH_SPARED_KEYSPACES = 17  # The catalogue marks the keyspaces that flushes spare.
+WITH_STRICT_RANGE_OPTIONS = 17  # ZREVRANGE and its relatives reject REVERSED.
+WITH_VALIDATED_COUNTS = 17  # COMITY.COUNT.

@@ -1,12 +1,9 @@
 """Gaps change the IDs of new groups, and nothing that users see."""
 
-from msgspec.structs import replace
-
-from comity.formats.versions import WITH_ID_GAPS
 from comity.keyspaces import id_gaps
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, DesiredState, with_groups
 
-NEW = Catalogue(format=WITH_ID_GAPS)
+NEW = Catalogue()
 WANTED = DesiredState(replication="raft", level="linearizable", replicas=1)
 
 
@@ -19,10 +16,6 @@ def test_gap_is_due_once_in_each_term_after_the_first():
 
 def test_gap_is_always_due_while_no_leader_is_known():
     assert id_gaps.is_due(id_gaps.with_gap(NEW, id_gaps.UNKNOWN_TERM, 100), id_gaps.UNKNOWN_TERM)
-
-
-def test_format_of_the_previous_release_gets_no_gap():
-    assert not id_gaps.is_due(replace(NEW, format=WITH_ID_GAPS - 1), 7)
 
 
 def test_gaps_move_the_ids_but_not_the_names():

@@ -2,20 +2,20 @@
 
 import json
 from functools import partial
-from itertools import product
 
 import pytest
 import redis
+from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_SPARED_KEYSPACES, Formats
+from comity.keyspaces.spared import EARLIER_SETTING
 from comity.ops.errors import CommandError
 from comity.ops.follow.keyspaces import KeyspaceMirror
 from comity.ops.follow.mirror import mirror_settings
 from comity.ops.keyspace_creation import create_keyspace
+from comity.store.old_formats import WITH_SPARED_KEYSPACES
 
 pytestmark = pytest.mark.slow
-WITHOUT_MARKS = Formats(FIRST, WITH_SPARED_KEYSPACES - 1)
 
 
 def call(client, *words):
@@ -27,19 +27,19 @@ def mark_of(client, name):
     return json.loads(client(f"KEYSPACE INFO {name}"))["spared_from"]
 
 
-@pytest.mark.parametrize(("formats", "setting"), list(product([WITHOUT_MARKS, SUPPORTED], ["no", "yes"])))
-def test_standby_of_a_cluster_without_marks_spares_the_same_keyspaces(formats, setting):
-    primary, standby = Client(started(1, formats=WITHOUT_MARKS)), Client(started(1, formats=formats))
-    assert primary.pipeline("KEYSPACE CREATE k", f"CONFIG SET flushall-keyspaces {setting}") == [OK, OK]
+@pytest.mark.parametrize("setting", ["no", "yes"])
+def test_standby_of_a_backup_without_marks_spares_the_same_keyspaces(setting):
+    primary, standby = Client(started(1)), Client(started(1))
+    assert primary("KEYSPACE CREATE k") == OK
     catalogue, send = primary.cluster.hosts[1].metadata_group.catalogue, partial(call, standby)
+    catalogue = replace(catalogue, format=WITH_SPARED_KEYSPACES - 1, settings={EARLIER_SETTING: setting})
     assert KeyspaceMirror(send).create_missing(catalogue) == []
     assert mirror_settings(send, catalogue, lambda _: True) == []
     assert mark_of(standby, "k") == ("all" if setting == "no" else "flushdb")
 
 
-@pytest.mark.parametrize("formats", [WITHOUT_MARKS, SUPPORTED])
-def test_tool_creates_a_spared_keyspace(formats):
-    client = Client(started(1, formats=formats))
+def test_tool_creates_a_spared_keyspace():
+    client = Client(started(1))
 
     def send(*words):
         if (reply := client(words)) != OK:

@@ -4,8 +4,7 @@ import pytest
 from tests.support.replies import parse_reply
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import WITH_STRICT_RANGE_OPTIONS
-from comity.store.old_formats import WITH_CORRECTED_REPLIES
+from comity.store.old_formats import WITH_CORRECTED_REPLIES, WITH_STRICT_RANGE_OPTIONS
 from comity.store.scripts.effects import encode_effects
 
 STREAM = "XGROUP CREATE x g 0 MKSTREAM; XADD x 1 a 1; XADD x 2 a 1; XADD x 3 a 1"

@@ -14,6 +14,8 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 from tests.support.state_machines import START_MS, Log, words
 
+from comity.keyspaces import spared
+from comity.keyspaces.catalogue import Catalogue, at_floor
 from comity.store import old_formats
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -90,9 +92,10 @@ def prepare(*commands, watches=(), name=b"COMITY.PREPARE"):
     return [name, encode(((1, 1, 1), [1])), b"0", encode(watches), encoded(commands)]
 
 
-def indexes(count):
-    """Return the command that creates indexes, as format 10 defined them."""
-    definition = replace(parse_definition(0, words("FT.CREATE i SCHEMA f TEXT")), keeps_statistics=False)
+def indexes(count, keeps_statistics=False):
+    """Return the command that creates indexes, by default as format 10 defined them."""
+    parsed = parse_definition(0, words("FT.CREATE i SCHEMA f TEXT"))
+    definition = replace(parsed, keeps_statistics=keeps_statistics)
     return configure_command(1, [replace(definition, number=number) for number in range(count)])
 
 
@@ -101,6 +104,10 @@ def future_delivery(format_):
     stream = ("XADD s 1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >", "DUMP s")
     dump = reply(5000, *stream)(7).partition(b"\r\n")[2][:-2]
     return reply([b"RESTORE", b"s", b"0", dump], "XCLAIM s g d 0 1 JUSTID")(format_)
+
+
+def mark_of_a_keyspace(format_):
+    return spared.mark_of(at_floor(Catalogue(format=format_)), "named").encode()
 
 
 def numbered(template, count):
@@ -112,6 +119,8 @@ LIST_ALL = [b"COMITY.LIST", b"100", b"0", encode((b"*", START_MS))]
 WITH_ID = prepare("COMITY.ONCE c", "SET k v")
 RECEIPT = [b"COMITY.RECEIPT", encode((b"c", b"digest")), b"2", b"*1\r\n+OK\r\n"]
 KEEP = [b"COMITY.KEEP", b"c", b"2", encode([b"+KEPT\r\n"])]
+DELETE_DOCUMENTS = [b"COMITY.DELETEDOCS", encode((0, b"", (), 0))]
+LAST_COARSE_CURSOR = 1 << 46 | (1 << 38) - 1
 MANY_KEYS = " ".join(numbered("k{}", 9000))
 
 
@@ -218,6 +227,19 @@ ROWS = {
         digest(f"MSET {MANY_KEYS.replace(' ', ' v ')} v kept v", f"DEL {MANY_KEYS}", INDEX),
         b"4c52fa1f50134d07",
     ),
+    "WITH_ABORTING_LIMITS": Row(17, reply(exec_("INCR n", "SETRANGE k 200000000 x")), b"*2\r\n:1\r\n-ERR"),
+    "WITH_BIT_LIMIT_ERROR": Row(17, reply("GETBIT k 4000000000"), b"-ERR bit offset"),
+    "WITH_CURSOR_ORDERS": Row(17, reply("SET k v", f"SCAN {LAST_COARSE_CURSOR}"), b"*2\r\n$1\r\n0\r\n*1\r\n"),
+    "WITH_IDLE_TIME_ERROR": Row(17, reply("SET k v", "OBJECT IDLETIME k"), b":0\r\n"),
+    "WITH_LEASE_TTLS": Row(17, reply("COMITY.LEASE k"), b"-ERR"),
+    "WITH_OVERSIZED_DOCUMENTS": Row(17, reply(INDEX, DELETE_DOCUMENTS), b"$3\r\n\x92\x00\xc0"),
+    "WITH_POSTINGS": Row(17, digest(indexes(1, keeps_statistics=True), "HSET k f word"), b"2b6a12305d16fbfb"),
+    "WITH_REPORTED_EVENTS": Row(17, reply([b"COMITY.REPORT", encode([])]), b"-ERR"),
+    "WITH_REVISIONED_MAPS": Row(17, reply("REV.OPEN map cluster 0"), b"-ERR"),
+    "WITH_SEARCH_SNAPSHOTS": Row(17, reply("COMITY.UNSTAMP name"), b"-ERR"),
+    "WITH_SPARED_KEYSPACES": Row(17, mark_of_a_keyspace, b"all"),
+    "WITH_STRICT_RANGE_OPTIONS": Row(17, reply("ZADD z 0 a", "ZREVRANGE z + - REVERSED"), b"*1\r\n$1\r\na"),
+    "WITH_VALIDATED_COUNTS": Row(17, reply("COMITY.COUNT 0"), b"-ERR"),
 }
 
 

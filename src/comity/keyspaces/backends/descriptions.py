@@ -3,7 +3,7 @@
 import msgspec
 
 from comity.formats.keyspace_names import database_keyspace, key_prefix
-from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, Origin
 from comity.placement import SLOTS, WHOLE
@@ -38,9 +38,9 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """The mark of a named keyspace, from format 17 on. Without a known one, all flushes spare it."""
 
 
-def stored_mark(cluster_format: int, keyspace: str, mark: str) -> str | msgspec.UnsetType:
+def stored_mark(keyspace: str, mark: str) -> str | msgspec.UnsetType:
     """Return the `Description.spared_from` of a keyspace with this mark."""
-    return mark if cluster_format >= WITH_SPARED_KEYSPACES and key_prefix(keyspace) else msgspec.UNSET
+    return mark if key_prefix(keyspace) else msgspec.UNSET
 
 
 def mark_in(description: Description | None) -> str:
@@ -86,7 +86,7 @@ def description_of(catalogue: Catalogue, group: GroupSpec, cluster: str) -> Desc
         database=databases.database_of(catalogue, name),
         state=RETIRED,
         generation=Claim.parse(group.space).generation,
-        spared_from=stored_mark(catalogue.format, name, spared.mark_of(catalogue, name)),
+        spared_from=stored_mark(name, spared.mark_of(catalogue, name)),
     )
     move = catalogue.migrations.get(name)
     for state, shards in ((LIVE, catalogue.shards.get(name)), (COPYING, move.after if move else None)):

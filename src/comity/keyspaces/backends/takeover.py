@@ -69,7 +69,7 @@ def plan(choice: Choice, request: Request, cluster: str, cluster_format: int, wa
             partition=HASH if len(choice.shards) > 1 else stored[0].partition if stored else WHOLE,
             slots=slots,
             generation=generation,
-            spared_from=stored_mark(cluster_format, request.keyspace, mark),
+            spared_from=stored_mark(request.keyspace, mark),
         )
         for slots, shard in choice.shards.items()
     }

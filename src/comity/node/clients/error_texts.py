@@ -65,7 +65,7 @@ ERROR_TEXTS = (
     "ERR CLIENT ONCE cannot store a reply that can differ between nodes: send this command separately",
     "ERR CLIENT PAUSE cannot reach a backend's other processes: nothing was done; …",
     "ERR CLIENT PAUSE mode must be WRITE or ALL",
-    "ERR CLIENT PAUSE needs every member, but node … is unreachable or runs an older version: nothing was done; …",
+    "ERR CLIENT PAUSE needs every member, but node … is unreachable: nothing was done; …",
     "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR",
     "ERR COMITY.AT requires a command that accesses keys",
     "ERR COMITY.BACKUP is not allowed while the node is starting",

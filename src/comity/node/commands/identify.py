@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from comity.formats import resp
-from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.keyspaces.catalogue import RESTORED_VERSION, Catalogue, with_tokens
 from comity.keyspaces.write_state import state_of, was_claimed
 from comity.node.auth.acl import DEFAULT_USER_NAME
@@ -45,11 +44,9 @@ class IdentifyCommand(Commands):
         self.declare(
             NodeCommand("COMITY.IDENTIFY address map [PASSWORD username password|TOKEN token|CERTIFICATE "
                 "username unix-time-milliseconds]", -3, f"{ADMIN_FLAGS} secret", self._identify, "comity",
-                "7.0.0", "Return the user that an etcd client logs in as, and its rights to a map",
-                min_format=WITH_REVISIONED_MAPS),
+                "7.0.0", "Return the user that an etcd client logs in as, and its rights to a map"),
             NodeCommand("COMITY.CLUSTERID [cluster-id]", -1, ADMIN_FLAGS, self._cluster_id, "comity", "7.0.0",
-                "Return the cluster's ID, or set it if the cluster has none",
-                min_format=WITH_REVISIONED_MAPS),
+                "Return the cluster's ID, or set it if the cluster has none"),
         )  # fmt: skip
 
     def _cluster_id(self, connection: Connection, args: list[bytes]) -> bytes | None:

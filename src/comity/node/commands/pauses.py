@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_CLUSTER_PAUSE
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
@@ -68,8 +67,8 @@ class ClusterPause:
         reached, absent = self._members()
         if absent:
             return resp.error(
-                f"ERR CLIENT PAUSE needs every member, but node {_listed(absent)} is unreachable or runs an "
-                f"older version: nothing was done; {_ONE_NODE}"
+                f"ERR CLIENT PAUSE needs every member, but node {_listed(absent)} is unreachable: "
+                f"nothing was done; {_ONE_NODE}"
             )
         is_busy, _ = self.execute(args)
         if not (reached or is_busy):
@@ -110,14 +109,14 @@ class ClusterPause:
         """Tell a peer, which may have restarted, about the rest of a pause."""
         pause = self.clients.pause
         left_ms = (pause.cluster_until_ns - self.context.now_ns) // MILLISECOND_NS
-        if left_ms > 0 and peer in self.peers.linked_with_format(WITH_CLUSTER_PAUSE):
+        if left_ms > 0 and peer in self.peers.up:
             args = [b"CLIENT", INHERIT, b"%d" % left_ms, b"WRITE" if pause.writes_only else b"ALL"]
             self.queries.send(args, [peer], lambda _results, _missing: None)
 
     def _members(self) -> tuple[list[int], list[int]]:
         """Return the other members that can be paused, and those that cannot."""
         others = set(self.peers.router.default.core.members.everyone()) - {self.context.node}
-        reached = others.intersection(self.peers.linked_with_format(WITH_CLUSTER_PAUSE))
+        reached = others.intersection(self.peers.up)
         return sorted(reached), sorted(others - reached)
 
     def _is_busy(self) -> bool:

@@ -30,7 +30,6 @@ class ClusterKey:
     """The key that this node proposes, "" for none."""
     delivered_key: str = ""
     """The key that was last passed to the I/O driver; empty before the first one."""
-    _delivered_format: object = None
     _retry_ns: int = 0
 
     @property
@@ -58,12 +57,9 @@ class ClusterKey:
             self.metadata.propose(proposal, lambda _: None)
 
     def poll_new_key(self) -> str:
-        """Return the cluster key if it has changed since the last call, and an empty string otherwise. A new
-        format counts as a change, because it decides how the key is stored.
-        """
+        """Return the cluster key if it has changed since the last call, and an empty string otherwise."""
         key = self.metadata.catalogue.cluster_key
-        format_ = self.context.format, self.metadata.catalogue.must_finalize
-        if key == self.delivered_key and format_ == self._delivered_format:
+        if key == self.delivered_key:
             return ""
-        self.delivered_key, self._delivered_format = key, format_
+        self.delivered_key = key
         return key

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_SHORT_DEADLINES
 from comity.keyspaces.catalogue import DEFAULT
 from comity.keyspaces.slots import SlotRange, gathered_at, primary_shard_map, slot_map
 from comity.node.auth.acl_log import READY_REPLY, SLOT
@@ -140,8 +139,7 @@ class SlotMap:
         A client that soon resends would repeat the writes that a follower has forwarded before it froze. So
         without shards it is sent to the leader, or stays here while there is none.
         """
-        is_wanted = connection.has_short_deadline and self.context.format >= WITH_SHORT_DEADLINES
-        if not is_wanted or self._first_slots is None:
+        if not connection.has_short_deadline or self._first_slots is None:
             return 0
         locator = NodeLocator(self.context, self.metadata.router, self.peers, self.metadata)
         leader = locator.leader_of(locator.shards(DEFAULT).groups[0])

@@ -14,7 +14,6 @@ interrupted, and its directories deleted, any number of times.
 
 from collections.abc import Mapping
 
-from comity.formats.versions import WITH_FORMATION
 from comity.node.groups.directory_checks import has_entries
 from comity.node.groups.peer_input import PeerHandler, decoding_handler
 from comity.node.groups.peers import Peers
@@ -112,7 +111,7 @@ class Formation:
             notice = FormationNotice([], {})
         else:
             notice = FormationNotice([], {**self._wal.directories, context.node: directory})
-        if peer in self._peers.linked_with_format(WITH_FORMATION):
+        if peer in self._peers.up:
             context.send(peer, 0, KIND_FORMATION, messages.encode(notice))
 
     # -- the rule
@@ -136,11 +135,8 @@ class Formation:
     def _obstacle(self, peer: NodeId) -> str:
         """Return what keeps this node from forming a cluster with an initial member, or ""."""
         peers, notice = self._peers, self._notices.get(peer)
-        if peer not in peers.up or peer not in peers.directories.last_shown:
+        if notice is None or peer not in peers.up or peer not in peers.directories.last_shown:
             return _ABSENT
-        if notice is None:
-            # An earlier release sends none. It would have rejected a node that it knew with other data.
-            return _ABSENT if peers.formats_by_node[peer].include(WITH_FORMATION) else ""
         if not notice.initial_members:
             return _NOT_NEW
         if notice.initial_members != self._initial_members:

@@ -4,7 +4,6 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from comity.formats.versions import WITH_POSTINGS
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.logged_settings import RETRY_NS, LoggedSettings
@@ -74,8 +73,8 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
 
     def _is_outdated(self, replica: LogReplicaBase, version: int) -> bool:
         # Any entry begins the upgrade of an index, but a group that is only searched would get none.
-        may_upgrade = self.context.format >= WITH_POSTINGS and replica.leader == self.context.node
-        return super()._is_outdated(replica, version) or (may_upgrade and replica.machine.awaits_postings)
+        is_leader = replica.leader == self.context.node
+        return super()._is_outdated(replica, version) or (is_leader and replica.machine.awaits_postings)
 
     def _check(self) -> None:
         # The groups take turns, so that one that rejects its proposal does not hold up the others.

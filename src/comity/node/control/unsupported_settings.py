@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping
 
-from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.keyspaces.options import AnyProtocol, is_external, is_log_replicated
 from comity.node.groups.memory_budget import is_enforced
@@ -37,8 +36,7 @@ def check_settings(before: Catalogue, after: Catalogue, protocols: Mapping[str, 
     """
     known = dict(_conflicts(before, protocols))
     for (keyspace, mode, setting), reason in _conflicts(after, protocols):
-        has_remedy = setting != NOTIFICATIONS or after.format >= WITH_PARTIAL_NOTIFICATIONS
-        if has_remedy and (keyspace, mode, setting) not in known:
+        if (keyspace, mode, setting) not in known:
             raise KeyspaceError(
                 f"{setting} is not supported in keyspace {keyspace!r} ({mode}): nothing was done: {reason}"
             )

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from comity.formats.versions import WITH_WRITE_RATES
 from comity.node.groups.local import ByzantineReplicaBase, LocalReplica, LogReplicaBase, Replica
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import core as messages
@@ -227,9 +226,8 @@ class WritePacer:
             self.on_far_behind()
         notice = WriteRate(rate, now_ns < self._behind_until_ns)
         self._set_limit(context.node, notice)
-        if context.format >= WITH_WRITE_RATES:
-            for peer in sorted(context.connected_peers):
-                context.send(peer, 0, KIND_WRITE_RATE, messages.encode(notice))
+        for peer in sorted(context.connected_peers):
+            context.send(peer, 0, KIND_WRITE_RATE, messages.encode(notice))
 
     def _postpone_deadlines(self) -> None:
         """Count waiting for a turn as progress, and also waiting for a flush that advances."""

@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.formats.versions import WITH_SEARCH_SNAPSHOTS
 from comity.node.clients.connection import Connection
 from comity.node.clients.pacing import SLICE_NS
 from comity.node.clients.request import ClientRequest
@@ -140,7 +139,7 @@ class Runner(Commands):
         named = args if index is None else [args[0], index, *args[2:]]
         run = Run(request, start, on_end or self.deliver, connection.session.level, named)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
-        if at_one_instant and self.context.format >= WITH_SEARCH_SNAPSHOTS:
+        if at_one_instant:
             run.instant = Instant(self.context, self.holds, start)
             run.start = run.instant.steps
         if timeout_ms != NO_TIMEOUT:

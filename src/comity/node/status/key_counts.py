@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_REPORTED_KEY_COUNTS
 from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
@@ -68,7 +67,7 @@ class KeyCounts:
             if log.is_leader and log.number and log not in self.router.byzantine_replicas.values()
         ]
         before, self._sent, now_ns = self._sent, {}, self.context.now_ns
-        for peer in self.peers.linked_with_format(WITH_REPORTED_KEY_COUNTS):
+        for peer in sorted(self.peers.up):
             counts = {log.number: _count_of(log)[:2] for log, nodes in leaders if peer not in nodes}
             report = messages.KeyCountReport(counts)
             if peer in before and before[peer][0] == report and now_ns < before[peer][1]:

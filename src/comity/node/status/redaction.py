@@ -4,8 +4,6 @@ import re
 from typing import Any
 
 from comity.formats.escaping import TRUNCATION_MARK, unescape
-from comity.node.clients.descriptions import GAP
-from comity.observe.error_codes import by_known_code, known_code
 from comity.security.rights import Permissions
 from comity.security.visibility import HIDDEN, visible_command, visible_diagnostics
 from comity.store.command_table import TABLE
@@ -24,7 +22,6 @@ def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, A
     reads_slow_log = rights is not None and rights.denial(TABLE[b"SLOWLOG"], [b"SLOWLOG", b"GET"]) is None
     for node in hide_failure_cases(status)["nodes"]:
         sight = node.get("sight", {})
-        _hide_error_words(sight)
         for slow in sight.get("slow", ()):
             words = visible_command(rights if reads_slow_log else None, slow["words"].encode().split(b" "))
             slow["words"] = b" ".join(words).decode()
@@ -47,16 +44,6 @@ def hide_failure_cases(status: dict[str, Any]) -> dict[str, Any]:
         for failure in node.get("sight", {}).get("failures", ()):
             failure.pop("cases", None)
     return status
-
-
-def _hide_error_words(sight: dict[str, Any]) -> None:
-    """A node of an earlier release sends the first word of any error."""
-    for name in sight.keys() & {"errors", "handshake_errors"}:
-        sight[name] = by_known_code(sight[name])
-    for failure in sight.get("failures", ()):
-        word, _, rest = failure["error"].partition(" ")
-        if rest == GAP:
-            failure["error"] = f"{known_code(word)} {GAP}"
 
 
 def may_list(rights: Permissions | None, text: str, database: int) -> bool:

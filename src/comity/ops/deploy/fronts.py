@@ -12,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.ops.deploy import observation, programs
 from comity.ops.deploy.deployment import Deployment, Node
 from comity.ops.deploy.host import HostError
@@ -74,16 +73,6 @@ def check_hosts(nodes: Sequence[Node], port: int) -> None:
                 f"port {port} is in use on {node.address}; stop what listens there, or move the etcd fronts "
                 "with comity deploy install --etcd-port PORT"
             )
-
-
-def check_format(deployment: Deployment) -> None:
-    """Refuse if the running cluster cannot store the fronts' data yet."""
-    formats = [each.status.format for each in deployment.cluster.statuses() if each.status]
-    if max(formats, default=WITH_REVISIONED_MAPS) < WITH_REVISIONED_MAPS:
-        refuse(
-            f"etcd's API needs format {WITH_REVISIONED_MAPS}, and the cluster has {max(formats)}; first run "
-            "comity deploy upgrade WHEEL --finalize"
-        )
 
 
 def plan_update(

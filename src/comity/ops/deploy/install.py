@@ -130,8 +130,6 @@ def plan_install(
 def _plan_fronts(
     plan: Plan, deployment: Deployment, nodes: list[Node], package: Path | None, port: int | None
 ) -> None:
-    if port and deployment.exists:
-        fronts.check_format(deployment)
     if port is None or port:
         fronts.check_hosts(nodes, port or 0)
         if port and fronts.port_of(deployment) not in (0, port):

@@ -179,9 +179,7 @@ class KeyspaceMirror:
             return [f"keyspace '{name}' {IS_EXTERNAL}"]
         create = partial(self._change, "CREATE", name, *_definition(spec, self._voters, {}))
         mark = spared.settings_with_marks(catalogue).get(f"{name}:{spared.SETTING}", spared.NONE)
-        problems = create(SPARED_FROM, mark) if key_prefix(name) else create()
-        # A cluster that has no marks yet spares all named keyspaces.
-        return create() if problems and SPARED_FROM in problems[0] else problems
+        return create(SPARED_FROM, mark) if key_prefix(name) else create()
 
     def _define(self, name: str, spec: DesiredState, catalogue: Catalogue) -> list[str]:
         present = self._present.get(name)

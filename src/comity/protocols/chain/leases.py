@@ -34,7 +34,6 @@ class Leases:
         self, context: CoreContext, options: ChainOptions, chain: Chain, log: DurableLog, fresh: bool
     ) -> None:
         self.options = options
-        self._confirms_by_default = context.all_confirm_by_default
         self.chain = chain
         self.log = log
         self.started_empty = fresh
@@ -126,19 +125,12 @@ class Leases:
 
     # -- granting leases
 
-    def grant_duration_ns(self) -> int:
-        """Return how long a lease that this replica grants may remain valid, by this replica's clock.
-
-        During a rolling upgrade, a peer may read by lease although this replica does not.
-        """
-        return self.options.lease_wait_ns if self._confirms_by_default() else self.options.longest_lease_ns
-
     def fence_for(self, now_ns: int, view: View) -> int:
         """Return the time by which the leases of all nodes excluded from `view` have expired.
 
         Call before adopting the view. Nodes that stay need no wait, because nothing commits without them.
         """
-        wait_ns = self.grant_duration_ns()
+        wait_ns = self.options.lease_wait_ns
         if not wait_ns or self.chain.node not in view.nodes:
             return LONG_AGO_NS
         if not self.knows_all_grants(view):
@@ -161,7 +153,7 @@ class Leases:
 
         It may have granted a lease just before the restart, unless its disk is empty or leases are off.
         """
-        wait_ns = self.grant_duration_ns()
+        wait_ns = self.options.lease_wait_ns
         return LONG_AGO_NS if self.started_empty or not wait_ns else now_ns + wait_ns
 
     def fenced(self, now_ns: int) -> bool:

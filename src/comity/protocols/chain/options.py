@@ -42,14 +42,11 @@ class ChainOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def lease_wait_ns(self) -> int:
-        """`longest_lease_ns`, or 0 without leases."""
-        return self.longest_lease_ns if self.reads == LEASE else 0
-
-    @property
-    def longest_lease_ns(self) -> int:
-        """How long a grantor must wait for a lease to expire, by its own clock.
+        """How long a grantor must wait for a lease to expire, by its own clock; 0 without leases.
 
         A slow holder's `lease_ns` takes lease_ns / (1 - drift) of real time, and a fast grantor measures (1 +
         drift) times that.
         """
+        if self.reads != LEASE:
+            return 0
         return -(-self.lease_ns * (MILLION + self.clock_drift_ppm) // (MILLION - self.clock_drift_ppm))

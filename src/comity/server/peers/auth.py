@@ -10,7 +10,7 @@ from comity.formats.versions import Formats
 from comity.node.control.join_tokens import key_id
 from comity.node.groups.directory_checks import lost_state_rejection
 from comity.server.host_loop import HostLoop
-from comity.server.peers.cluster_key import ClusterKeyFile, needs_clear_text
+from comity.server.peers.cluster_key import ClusterKeyFile
 from comity.server.tls import Tls
 
 
@@ -123,12 +123,8 @@ class PeerAuthenticator:
     def save_cluster_key(self, text: str) -> None:
         """Save the key that the cluster has agreed on, and start using it once it is durable."""
         secret = self.cluster_key
-        host = self.driver.host
-        in_clear = needs_clear_text(host.context.format, is_new=host.reconciler.cluster_version.is_new)
-        # A replay of the log passes through earlier formats, whose write may still be under way.
-        if secret.is_from_settings or (
-            not self._pending_key_writes and secret.holds(text, in_clear=in_clear)
-        ):
+        # A replay of the log may pass through another key, whose write is still under way.
+        if secret.is_from_settings or (not self._pending_key_writes and secret.holds(text)):
             return
         self._pending_key_writes += 1
 
@@ -141,7 +137,7 @@ class PeerAuthenticator:
                 self.driver.log_event("the cluster's key cannot be kept", file=secret.path, error=str(error))
 
         if secret.path:
-            self.driver.run_in_thread(lambda: secret.write(text, in_clear=in_clear), kept)
+            self.driver.run_in_thread(lambda: secret.write(text), kept)
         else:
             kept(None)
 

@@ -4,14 +4,13 @@ The metadata group's first leader generates it and commits it to the log, and ev
 data directory. Alternatively the settings name a key file, and then peers without the key are always
 rejected.
 
-An encrypted directory has the key encrypted with its data keys, except while a rollback may need it.
+An encrypted directory has the key encrypted with its data keys.
 """
 
 import os
 from base64 import b64decode, b64encode
 from pathlib import Path
 
-from comity.formats.versions import WITH_ENCRYPTED_CLUSTER_KEY
 from comity.parsing import MAX_KEY_BYTES, read_utf8
 from comity.security.ciphers import Cipher, WrongKeyError
 from comity.server.errors import SettingsError
@@ -21,13 +20,6 @@ KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32
 ENCRYPTED_PREFIX = "§encrypted ".encode()
 """It is not ASCII, so no release takes an encrypted file for a key."""
-
-
-def needs_clear_text(cluster_format: int, *, is_new: bool) -> bool:
-    """Return whether a release that reads only a clear key may still open the directory. A new cluster is at
-    the floor for a moment, and its key must not reach the disk in clear text then.
-    """
-    return not is_new and cluster_format < WITH_ENCRYPTED_CLUSTER_KEY
 
 
 class ClusterKeyFile:
@@ -70,13 +62,13 @@ class ClusterKeyFile:
         """The key as bytes, for the challenge-response authentication in the peer handshake."""
         return self.text.encode()
 
-    def holds(self, text: str, *, in_clear: bool) -> bool:
+    def holds(self, text: str) -> bool:
         """Return whether this key is already saved as `write` would save it."""
-        return self.text == text and self._is_encrypted == (self._cipher is not None and not in_clear)
+        return self.text == text and self._is_encrypted == (self._cipher is not None)
 
-    def write(self, text: str, *, in_clear: bool = False) -> None:
+    def write(self, text: str) -> None:
         """Save the key durably, readable only by this user. Raises `OSError`."""
-        stored, cipher = f"{text}\n".encode("ascii"), None if in_clear else self._cipher
+        stored, cipher = f"{text}\n".encode("ascii"), self._cipher
         if cipher is not None:
             stored = ENCRYPTED_PREFIX + b64encode(cipher.encrypt(stored, KEY_FILE_NAME.encode())) + b"\n"
         replace_file(self.path, stored)

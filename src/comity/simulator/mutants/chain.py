@@ -9,6 +9,7 @@ from comity.protocols.chain import ChainCore
 from comity.protocols.chain.commits import Commits
 from comity.protocols.chain.leases import Leases
 from comity.protocols.chain.messages import Heartbeat
+from comity.protocols.chain.options import LEASE, ChainOptions
 from comity.protocols.chain.position import Chain
 from comity.protocols.chain.reads import Reads
 from comity.protocols.chain.records import view_record
@@ -223,9 +224,9 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="a lease binds until it has expired on the slowest clock",
         replacements=(
             (
-                Leases,
-                "grant_duration_ns",
-                lambda leases: min(leases.options.lease_ns, leases.options.lease_wait_ns),
+                ChainOptions,
+                "lease_wait_ns",
+                property(lambda options: options.lease_ns if options.reads == LEASE else 0),
             ),
         ),
         plan=plans.bad_clocks,

@@ -10,8 +10,6 @@ class Published:
     """The times of one PUBLISH, as its client saw them."""
 
     sent_ns: int
-    is_guaranteed: bool
-    """Whether every node had a release that acknowledges messages."""
     replied_ns: int = NEVER
 
 
@@ -33,7 +31,7 @@ class Inbox:
         self._received.add(text)
         if newest is None or message.sent_ns > newest.sent_ns:
             self._newest = text
-        elif message.is_guaranteed and message.replied_ns < newest.sent_ns:
+        elif message.replied_ns < newest.sent_ns:
             return f"message {text} arrived after {self._newest}, which was published after its reply"
         return ""
 
@@ -43,5 +41,5 @@ class Inbox:
             text
             for text, each in self._published.items()
             if self.confirmed_ns < each.sent_ns and each.replied_ns <= until_ns
-            if each.is_guaranteed and text not in self._received
+            if text not in self._received
         ]

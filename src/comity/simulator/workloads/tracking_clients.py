@@ -7,7 +7,6 @@ from typing import Any
 
 import hiredis
 
-from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.groups.local import LogReplicaBase
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
@@ -81,9 +80,8 @@ class TrackingClient(RespConnection):
 
     def _publish(self) -> None:
         self.published_count += 1
-        text, host = f"{self.connection} {self.published_count}", self.cluster.processes[self.node].host
-        is_guaranteed = host is not None and host.context.format >= WITH_ACKNOWLEDGED_MESSAGES
-        self.published[text] = Published(self.cluster.world.now_ns, is_guaranteed)
+        text = f"{self.connection} {self.published_count}"
+        self.published[text] = Published(self.cluster.world.now_ns)
         self._send("PUBLISH", CHANNEL, text, subject=self.published[text])
 
     def _abandon_blocking_pop(self) -> None:

@@ -4,7 +4,6 @@ A blocked client or a subscriber of notifications must get an error or be discon
 off. A subscriber that is never disconnected must see every write. See `Settings.waiting_clients`.
 """
 
-from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.dynamic_config import PARTIAL_NOTIFICATIONS
 from comity.simulator.errors import ViolationFound
@@ -95,9 +94,7 @@ class NumberWriter(_BackgroundClient):
         elif not self.cluster.healed:
             self.ticks = 1
             if self.acknowledged < 0:
-                host = self.cluster.processes[self.node].host
-                may_exempt = host is not None and host.context.format >= WITH_PARTIAL_NOTIFICATIONS
-                exemption = (PARTIAL_NOTIFICATIONS, "yes") if may_exempt else ()
+                exemption = PARTIAL_NOTIFICATIONS, "yes"
                 self.write(encode_command("CONFIG", "SET", "notify-keyspace-events", "K$", *exemption))
             else:
                 self.write(encode_command("SET", f"{self.key}{self.acknowledged + 1}", "written"))

@@ -6,7 +6,6 @@ from itertools import repeat
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.bulk.loading import load_cells
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
@@ -14,6 +13,7 @@ from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError, LimitError
 from comity.store.old_formats import (
+    WITH_ABORTING_LIMITS,
     WITH_COLLECTIONS,
     WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,

@@ -3,11 +3,11 @@
 import msgspec
 
 from comity.formats.resp import bulk
-from comity.formats.versions import WITH_VALIDATED_COUNTS
 from comity.store.command import command
 from comity.store.commands.keys import count_listed_keys
 from comity.store.commands.migration import MOVED
 from comity.store.compat.arguments import integer
+from comity.store.old_formats import WITH_VALIDATED_COUNTS
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import TxnId
 

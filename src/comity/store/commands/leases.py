@@ -1,10 +1,10 @@
 """COMITY.LEASE, and the restart of leases after an outage. `state.lease_table` has the rule."""
 
 from comity.formats.resp import integer
-from comity.formats.versions import WITH_LEASE_TTLS
 from comity.store.command import ONE_KEY, UPDATE_ACCESS, command
 from comity.store.engines.layout import EXPIRES_MS, VALUE
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_LEASE_TTLS
 from comity.store.state.context import CommandContext
 from comity.store.state.lease_table import LeaseTable, Name, starting_at
 from comity.store.types.elements import member_key

@@ -2,13 +2,12 @@
 
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_IDLE_TIME_ERROR
 from comity.store.command import METADATA_ACCESS, READ_ACCESS, command
 from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import VALUE
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_COLLECTIONS
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_IDLE_TIME_ERROR
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
 from comity.store.types.registry import type_of

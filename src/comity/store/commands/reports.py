@@ -8,9 +8,9 @@ replace those of the copies.
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_REPORTED_EVENTS
 from comity.store.command import command
 from comity.store.feed.records import NO_TYPE
+from comity.store.old_formats import WITH_REPORTED_EVENTS
 from comity.store.state.change_feed import Report, ReportedCommands
 from comity.store.state.context import CommandContext
 

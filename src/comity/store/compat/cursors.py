@@ -14,8 +14,8 @@ In a log entry before format 9, a cursor is the whole position.
 
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_CURSOR_ORDERS
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_CURSOR_ORDERS
 
 SHORT_CURSOR_BITS = 46
 BUCKET_BITS = 64 - SHORT_CURSOR_BITS

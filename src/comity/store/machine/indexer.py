@@ -7,7 +7,6 @@ pays nothing for it. The constants here decide what a log entry does, and so are
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
-from comity.formats.versions import WITH_POSTINGS
 from comity.store.bulk.blocks import LOAD
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
@@ -19,6 +18,7 @@ from comity.store.old_formats import (
     WITH_FULL_TEXT,
     WITH_INDEXING_LIMITS,
     WITH_INDEXING_WINDOWS,
+    WITH_POSTINGS,
     WITH_SEARCH,
     WITH_UNINDEXED_HIDDEN_KEYS,
 )

@@ -4,11 +4,10 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.formats.versions import WITH_OVERSIZED_DOCUMENTS
 from comity.store.command import command
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_SEARCH
+from comity.store.old_formats import WITH_OVERSIZED_DOCUMENTS, WITH_SEARCH
 from comity.store.search.extraction import covers, extract, may_be_document
 from comity.store.search.pages import State, payload_of
 from comity.store.search.text.stems import unstemmed

@@ -5,8 +5,8 @@ from typing import cast
 from msgspec.msgpack import encode
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_SEARCH_SNAPSHOTS
 from comity.store.command import command
+from comity.store.old_formats import WITH_SEARCH_SNAPSHOTS
 from comity.store.search.pages import Page, State, encode_reply
 from comity.store.search.shard_search import Scope, obstacle, scope_of, stamp_of
 from comity.store.state.context import CommandContext

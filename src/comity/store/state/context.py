@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from comity.formats.versions import SUPPORTED, WITH_ABORTING_LIMITS
+from comity.formats.versions import SUPPORTED
 from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, EXPIRES_MS, FAMILY_FIELDS, HASH_BYTES, VALUE, VERSION, Cell
@@ -24,6 +24,7 @@ from comity.store.limits import (
     REPLY_BYTES_PER_SCANNED_KEY,
 )
 from comity.store.old_formats import (
+    WITH_ABORTING_LIMITS,
     WITH_DEFERRED_INDEXING,
     WITH_EXACT_WATCHES,
     WITH_HIDDEN_PROBE_KEYS,

@@ -9,14 +9,18 @@ from typing import Any
 
 from xxhash import xxh3_64_digest
 
-from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.cursors import bucket_start, parse_cursor
 from comity.store.compat.glob import reporting_matcher
 from comity.store.compat.replies import joined_bulks
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
-from comity.store.old_formats import WITH_CORRECTED_REPLIES, WITH_INSERTION_ORDER, WITH_LARGE_COLLECTIONS
+from comity.store.old_formats import (
+    WITH_ABORTING_LIMITS,
+    WITH_CORRECTED_REPLIES,
+    WITH_INSERTION_ORDER,
+    WITH_LARGE_COLLECTIONS,
+)
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.partial_tree import PartialTree

@@ -1,10 +1,8 @@
 """Holders keep their leases while the cluster is down, and dead ones lose them afterwards."""
 
 import pytest
-from msgspec.structs import replace
 
 from comity.blocks import Election, Group, Lock, SimulatedCluster
-from comity.blocks import cluster as simulated
 from comity.client.leases import Lease
 
 pytestmark = pytest.mark.slow
@@ -117,18 +115,6 @@ def test_leader_that_closes_during_an_outage_hands_over_at_its_end():
     crash(cluster, 10)
     time_of_return_s(cluster)
     assert Lock(cluster.client(2), "job").acquire(LEASE_S / 2)
-
-
-def test_holders_have_plain_ttls_until_the_upgrade_is_finalized(monkeypatch):
-    settings = replace(simulated._SERVER_SETTINGS, earlier=(3,))
-    monkeypatch.setattr(simulated, "_SERVER_SETTINGS", settings)
-    cluster = SimulatedCluster(3)
-    for node in (1, 3):
-        client = cluster.client(node)
-        with Lock(client, "lock", lease_s=2) as lock, Group(client, "services", "a", lease_s=2) as member:
-            cluster.run(3)
-            assert (lock.held, member.is_member) == (True, True)
-            assert not cluster._process(1).host.default.machine.context.leases.encode()
 
 
 @pytest.mark.ci_cases("primary-backup")

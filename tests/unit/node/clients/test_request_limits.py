@@ -8,7 +8,6 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.requests import RequestParser
 from comity.formats.skipped_requests import SkippedRequest
-from comity.formats.versions import Formats
 from comity.node.clients import connection as connection_module
 from comity.node.groups.log import batching, proposer
 from comity.node.runtime.config import NodeLimits
@@ -85,16 +84,15 @@ def test_malformed_header_in_skipped_request_is_a_protocol_error():
 
 
 @pytest.mark.parametrize(
-    ("version", "offset", "limit"),
+    ("offset", "limit"),
     [
-        (17, 2**32 - 1, b"; proto-max-bulk-len allows 838860800 bits"),
-        (17, 2**32, b""),  # Redis rejects it too.
-        (17, -1, b""),
-        (16, 2**32 - 1, b""),
+        (2**32 - 1, b"; proto-max-bulk-len allows 838860800 bits"),
+        (2**32, b""),  # Redis rejects it too.
+        (-1, b""),
     ],
 )
-def test_bit_offset_that_a_higher_limit_would_allow_is_rejected_with_the_limit(version, offset, limit):
-    cluster = Cluster(1, formats=Formats(16, version))
+def test_bit_offset_that_a_higher_limit_would_allow_is_rejected_with_the_limit(offset, limit):
+    cluster = Cluster(1)
     cluster.elect()
     cluster.run(1000)
     reads = () if limit else (("GETBIT", "b", offset), ("BITFIELD", "b", "GET", "u1", offset))

@@ -3,7 +3,7 @@
 import json
 from contextlib import suppress
 from copy import deepcopy
-from itertools import combinations, product
+from itertools import combinations
 from unittest import mock
 
 import pytest
@@ -11,7 +11,7 @@ from tests.support.backend_cluster import ENGINE, BackendCluster
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.backup.salvage import salvage
-from comity.formats.versions import SUPPORTED, WITH_SPARED_KEYSPACES, Formats
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces.backends import takeover
 from comity.keyspaces.backends.choice import Request, choose
 from comity.keyspaces.backends.datasets import survey
@@ -444,13 +444,10 @@ def test_rows_of_two_backends_may_have_one_name(backend):
     assert cluster.pipe("SELECT 1", "INCR a", "SELECT 2", "INCR a") == (OK + b":2\r\n") * 2
 
 
-@pytest.mark.parametrize(
-    ("newest_format", "mark"), [(WITH_SPARED_KEYSPACES - 1, "all"), *product([SUPPORTED.newest], MARKS)]
-)
-def test_attached_keyspace_is_spared_by_the_flushes_that_have_spared_it(backend, newest_format, mark):
-    old = filled(backend, formats=Formats(1, newest_format))
-    if newest_format >= WITH_SPARED_KEYSPACES:
-        assert old.pipe(f"CONFIG SET far:comity-spared-from {mark}") == OK
+@pytest.mark.parametrize("mark", MARKS)
+def test_attached_keyspace_is_spared_by_the_flushes_that_have_spared_it(backend, mark):
+    old = filled(backend)
+    assert old.pipe(f"CONFIG SET far:comity-spared-from {mark}") == OK
     old.run(100)
     new = Owner(backend, 1)
     assert new.pipe(ATTACH) == OK

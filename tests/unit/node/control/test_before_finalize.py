@@ -6,6 +6,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import SUPPORTED
+from comity.node.runtime.dynamic_config import SETTINGS
 from comity.security import rule_formats
 from comity.simulator.previous_release import PREVIOUS_FORMATS
 
@@ -68,7 +69,9 @@ def test_users_file_with_a_new_command_is_stored_only_after_finalize():
     assert b"app" in cluster.hosts[1].metadata_group.catalogue.users
 
 
-def test_new_setting_is_rejected_until_finalize():
+def test_new_setting_is_rejected_until_finalize(monkeypatch):
+    name = "comity-partial-notifications"  # Pretend that the previous release lacks it.
+    monkeypatch.setitem(SETTINGS, name, SETTINGS[name]._replace(since=SUPPORTED.newest))
     cluster = UpgradedCluster()
     assert b"finalize" in call(cluster, "CONFIG SET timeout 5 comity-partial-notifications yes")
     assert call(cluster, "CONFIG SET timeout 5") == OK

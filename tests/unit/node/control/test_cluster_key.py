@@ -3,7 +3,6 @@
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 
 PROPOSALS = {1: "one's", 2: "two's", 3: "three's"}
@@ -49,18 +48,3 @@ def test_no_key_is_chosen_if_none_is_proposed() -> None:
     cluster.elect()
     cluster.run(1500)
     assert cluster.cluster_keys == {}
-
-
-def test_key_is_handed_over_again_when_an_upgrade_is_finalized() -> None:
-    cluster = Cluster(1, proposals=PROPOSALS, formats=Formats(SUPPORTED.oldest, SUPPORTED.newest - 1))
-    cluster.elect()
-    cluster.run(500)
-    cluster.kill(1)
-    cluster.formats = SUPPORTED
-    cluster.start(1)
-    cluster.elect()
-    cluster.run(500)
-    cluster.cluster_keys.clear()
-    cluster.call(1, ("COMITY.FINALIZE",), within_ms=3000)
-    cluster.run(100)
-    assert (cluster.hosts[1].context.format, cluster.cluster_keys) == (SUPPORTED.newest, {1: PROPOSALS[1]})

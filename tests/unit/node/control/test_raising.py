@@ -6,7 +6,7 @@ from tests.support.old_logs import OldCluster, command_entry, segment
 from comity.formats.frames import FrameParser
 from comity.formats.handshake import Challenge, decode_challenge, encode_challenge
 from comity.formats.versions import FIRST, FLOOR, RUNNABLE, SUPPORTED, Formats
-from comity.keyspaces import catalogue
+from comity.keyspaces import catalogue, upgrades
 from comity.node.control.raising import EARLIER_VERSION, NEWER_LOG, UNREACHABLE, decide
 from comity.node.storage.wal import WriteAheadLog
 
@@ -107,3 +107,13 @@ def test_raised_cluster_does_not_stay_at_a_finalization_that_its_old_leader_had_
     cluster.elect()
     cluster.run(500)
     assert {host.metadata_group.catalogue.format for host in cluster.hosts.values()} == {NEWEST}
+
+
+def test_hold_of_an_unfinished_upgrade_ends_when_its_data_is_raised():
+    held = upgrades.restarted(catalogue.with_format(catalogue.EMPTY, FLOOR - 1), FLOOR, is_held=True)
+    entry = command_entry(1, ("COMITY.CATALOGUE", 0, catalogue.encode(held)), format_=FLOOR - 1)
+    cluster = OldCluster([segment(FLOOR - 1, [entry])] * 3)
+    cluster.elect()
+    cluster.run(500)
+    raised = cluster.hosts[1].metadata_group.catalogue
+    assert (raised.format, upgrades.state_of(raised)) == (NEWEST, upgrades.NO_UPGRADE)

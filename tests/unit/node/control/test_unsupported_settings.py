@@ -3,8 +3,6 @@
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS, Formats
-
 pytestmark = pytest.mark.slow
 
 ENGINE = "engine URL simulated://k"
@@ -69,9 +67,3 @@ def test_policy_of_a_limited_keyspace_must_stay_supported():
 
 def test_prefix_default_is_rejected():
     assert "leave out the prefix" in connect()("CONFIG SET default:maxmemory 1mb")
-
-
-def test_notifications_stay_possible_until_the_exemption_can_be_set():
-    client = connect(formats=Formats(1, WITH_PARTIAL_NOTIFICATIONS - 1))
-    commands = "KEYSPACE CREATE k REPLICATION gossip", "CONFIG SET notify-keyspace-events KEA"
-    assert client.pipeline(*commands) == [OK, OK]

@@ -2,10 +2,11 @@
 
 import pytest
 from tests.support.memory_client import Client
+from tests.support.old_logs import restart_with_this_release, running_in
 from tests.support.searching import cluster_with_index, write_documents
 from tests.support.waiting import run_until
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_POSTINGS, Formats
+from comity.store.old_formats import WITH_POSTINGS
 
 CREATE = "FT.CREATE i PREFIX 1 o: SCHEMA n TEXT t TEXT"
 SEARCH = "FT.SEARCH i t1|7 SCORER BM25STD WITHSCORES"
@@ -23,25 +24,18 @@ def test_scores_do_not_depend_on_the_shards():
 
 
 @pytest.mark.slow
-def test_shards_that_get_no_writes_gain_postings_after_the_finalization():
-    before = Formats(FIRST, WITH_POSTINGS - 1)
-    cluster, client = cluster_with_index(
-        "KEYSPACE CREATE o SHARDS 2", create=CREATE, documents=300, formats=before
-    )
-    expected, cluster.formats = client(SEARCH), SUPPORTED
-    for node in list(cluster.hosts):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    cluster.run(500)
-
+def test_raised_shards_that_get_no_writes_gain_postings(monkeypatch):
     def unmoved():
         replicas = [each for host in cluster.hosts.values() for each in host.router.log_replicas()]
         return {
             index.unmoved_from for each in replicas for index in each.machine.context.search_indexes.values()
         }
 
-    assert (Client(cluster)(SEARCH), unmoved()) == (expected, {b""})
-    assert Client(cluster)("COMITY.FINALIZE") == SUPPORTED.newest
+    setup = "KEYSPACE CREATE o SHARDS 2"
+    with running_in(WITH_POSTINGS - 1, monkeypatch) as formats:
+        cluster, _ = cluster_with_index(setup, create=CREATE, documents=300, formats=formats)
+        assert unmoved() == {b""}
+    restart_with_this_release(cluster)
     run_until(cluster.run, lambda: unmoved() == {None}, "the move of the words")
-    assert Client(cluster)(SEARCH) == expected
+    _, new = cluster_with_index(setup, create=CREATE, documents=300)
+    assert Client(cluster)(SEARCH) == new(SEARCH)

@@ -5,11 +5,6 @@ from tests.support.memory_client import OK, Client
 from tests.support.searching import UNKNOWN, cluster_with_index, found, indexed_groups, isolate, keys
 
 from comity.formats.resp import as_mapping
-from comity.formats.versions import (
-    SUPPORTED,
-    WITH_TEMPORARY_DOCUMENTS,
-    Formats,
-)
 from comity.keyspaces.indexes import indexes_of
 from comity.node.runtime.messages.index import KIND_IDLE_QUERY
 from comity.ops.importer.indexes.server import ServerIndexes
@@ -70,19 +65,18 @@ def test_only_a_user_who_may_delete_the_documents_creates_an_index_that_does():
     assert client(CREATE.replace("SCHEMA", "ONIDLE KEEP SCHEMA")) == OK
 
 
-@pytest.mark.parametrize("version", [WITH_TEMPORARY_DOCUMENTS - 1, WITH_TEMPORARY_DOCUMENTS])
-def test_copy_and_alteration_of_an_index_keep_its_analysis_and_what_becomes_of_its_documents(version):
+@pytest.mark.parametrize("on_idle", ["KEEP", "DD"])
+def test_copy_and_alteration_of_an_index_keep_its_analysis_and_what_becomes_of_its_documents(on_idle):
     setup = "CONFIG SET comity-search-analysis plain"
-    cluster, client = cluster_with_index(
-        setup, create=CREATE, nodes=1, formats=Formats(SUPPORTED.oldest, version)
-    )
+    create = CREATE.replace("SCHEMA", f"ONIDLE {on_idle} SCHEMA")
+    cluster, client = cluster_with_index(setup, create=create, nodes=1)
     assert client("FT.ALTER i SCHEMA ADD q TEXT") == OK
     spec = indexes_in(cluster.hosts[1].metadata_group.catalogue)[0, b"i"]
     target, copier = cluster_with_index(nodes=1, create="FT.CREATE new SCHEMA q TEXT")
     ServerIndexes(lambda _, *words: copier(list(words)), 0).create(b"i", spec)
     new, copy = indexes_of(target.hosts[1].metadata_group.catalogue, 0)
     assert (new.analysis, copy.analysis, copy.arguments) == ("redis", "plain", spec.arguments)
-    assert copy.deletes_documents == (version == WITH_TEMPORARY_DOCUMENTS)
+    assert copy.deletes_documents == (on_idle == "DD")
 
 
 @pytest.mark.slow

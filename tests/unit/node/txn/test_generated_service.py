@@ -7,13 +7,7 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started
 from tests.unit.node.txn.forms import multi, prepare, script, single_node
 
-from comity.formats.versions import (
-    FIRST,
-    FLOOR,
-    SUPPORTED,
-    WITH_SPARED_KEYSPACES,
-    Formats,
-)
+from comity.formats.versions import FIRST, FLOOR, SUPPORTED, Formats
 from comity.node.txn.execute import on_view
 from comity.node.txn.lua import long_scripts
 from comity.store.limits import MAX_ELEMENTS, ReplicatedLimits, StoreLimits
@@ -138,8 +132,6 @@ def test_retry_of_a_transaction_after_a_reshard_is_replayed_in_each_format(seed)
     newest = (FLOOR, SUPPORTED.newest)
     shards, cluster_format = rng.sample(range(1, 5), 2), newest[seed % len(newest)]
     client = single_node(f"KEYSPACE CREATE k SHARDS {shards[0]}", formats=Formats(FIRST, cluster_format))
-    if cluster_format < WITH_SPARED_KEYSPACES:
-        prepare(client, "CONFIG SET flushall-keyspaces yes")
     committed = []
     for number, extra in enumerate(rng.sample(["PING", "FLUSHDB", "FLUSHALL", "DBSIZE", "MGET k:0 n"], 5)):
         writes = [f"INCR {key}" for key in ("n", *rng.sample(keys, rng.randint(1, 3)))]

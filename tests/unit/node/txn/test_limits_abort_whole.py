@@ -2,8 +2,9 @@
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.old_entries import log_in_format
 
-from comity.formats.versions import WITH_ABORTING_LIMITS, Formats
+from comity.store.old_formats import WITH_ABORTING_LIMITS
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +24,8 @@ LIMITED = {
 SCRIPT = "redis.call('INCR', KEYS[1]) redis.pcall(unpack(ARGV)) return 1"
 
 
-def prepared(version=WITH_ABORTING_LIMITS, shards=1):
-    cluster = started(1, formats=Formats(16, version))
+def prepared(shards=1):
+    cluster = started(1)
     cluster.run(1000)
     client = Client(cluster)
     if shards > 1:
@@ -63,8 +64,9 @@ def test_bits_beyond_the_limit_read_as_zero():
 
 
 @pytest.mark.parametrize("name", ["bit", "range", "append", "long number"])
-def test_entry_of_the_previous_format_keeps_its_other_writes(name):
-    client = prepared(WITH_ABORTING_LIMITS - 1)
+def test_entry_of_an_older_format_keeps_its_other_writes(name, monkeypatch):
+    client = prepared()
+    log_in_format(monkeypatch, WITH_ABORTING_LIMITS - 1)
     count, error = client.pipeline("MULTI", "INCR count", LIMITED[name], "EXEC")[-1]
     assert (count, str(error)[:3]) == (1, "ERR")
 

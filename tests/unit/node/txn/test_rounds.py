@@ -9,7 +9,6 @@ from tests.support.memory_client import OK, Client
 from tests.support.replies import parse_replies
 from tests.support.scripts import send_together
 
-from comity.formats.versions import FIRST, WITH_SHARED_RECEIPTS, Formats
 from comity.node.txn.commit import wait_queue
 
 pytestmark = pytest.mark.slow
@@ -113,16 +112,15 @@ def test_retry_in_a_batch_gets_its_first_reply_and_has_no_effect(kind, is_answer
         assert values == [b"7", b"7"]
 
 
-@pytest.mark.parametrize(("newest", "expected"), [(WITH_SHARED_RECEIPTS, 1), (WITH_SHARED_RECEIPTS - 1, 5)])
 @pytest.mark.usefixtures("state_checks")
-def test_request_ids_share_a_commit_once_all_nodes_support_that(newest, expected):
-    cluster = sharded(formats=Formats(FIRST, newest))
+def test_request_ids_share_a_commit():
+    cluster = sharded()
     requests = [(Client(cluster), KINDS["multi"](once(number), PAIR)) for number in range(5)]
     send_together(*requests)
     replies = [client.receive(4)[-1] for client, _ in requests]
     cluster.run(20)
     assert replies == [[number, number] for number in range(1, 6)]
-    assert commits(cluster) == expected
+    assert commits(cluster) == 1
     assert [client.pipeline(*commands)[-1] for client, commands in requests] == replies
 
 

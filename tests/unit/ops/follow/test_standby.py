@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started
 
-from comity.formats.versions import WITH_PARTIAL_NOTIFICATIONS, Formats
 from comity.keyspaces.catalogue import Catalogue, WriteState
 from comity.node.auth.write_gate import STANDBY
 from comity.ops.follow import comity_block
@@ -310,12 +309,8 @@ def test_user_of_the_standbys_own_backup_is_neither_changed_nor_deleted(has_back
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_finalized", [False, True])
-def test_standby_copies_a_source_whose_keyspaces_ignore_settings(is_finalized):
-    earlier = Formats(1, WITH_PARTIAL_NOTIFICATIONS - 1)
-    source, admin = Client(started(1, formats=earlier)), Client(started(1))
-    if not is_finalized:
-        admin = Client(started(1, formats=earlier))
+def test_standby_copies_a_source_whose_keyspaces_ignore_settings():
+    source, admin = Client(started(1)), Client(started(1))
     run(source, "KEYSPACE CREATE cache REPLICATION gossip", "KEYSPACE CREATE :db1 REPLICATION quorum")
     # An earlier release has accepted these.
     ignored = {"notify-keyspace-events": "AKE", "maxmemory": "5000000", "cache:maxmemory": "1000000"}

@@ -10,7 +10,7 @@ from comity.security.ciphers import NONCE_PREFIX_BYTES, Cipher
 from comity.server.config import ServerConfig
 from comity.server.errors import SettingsError
 from comity.server.peers.auth import PeerAuthenticator
-from comity.server.peers.cluster_key import ClusterKeyFile, needs_clear_text
+from comity.server.peers.cluster_key import ClusterKeyFile
 
 KEY = "0123456789abcdef" * 4
 
@@ -62,13 +62,12 @@ def opened(directory: Path, data_key: bytes = bytes(32)) -> ClusterKeyFile:
 
 
 def test_clear_key_in_an_encrypted_directory_is_read_and_then_encrypted(tmp_path: Path) -> None:
-    opened(tmp_path).write(KEY, in_clear=True)
-    assert (tmp_path / "cluster.key").read_text() == f"{KEY}\n"
+    (tmp_path / "cluster.key").write_text(f"{KEY}\n")
     secret = opened(tmp_path)
-    assert (secret.holds(KEY, in_clear=True), secret.holds(KEY, in_clear=False)) == (True, False)
+    assert (secret.text, secret.holds(KEY)) == (KEY, False)
     secret.write(KEY)
     assert KEY.encode() not in (tmp_path / "cluster.key").read_bytes()
-    assert opened(tmp_path).holds(KEY, in_clear=False)
+    assert opened(tmp_path).holds(KEY)
 
 
 def test_encrypted_key_is_missing_without_its_data_key(tmp_path: Path) -> None:
@@ -80,28 +79,15 @@ def test_encrypted_key_is_missing_without_its_data_key(tmp_path: Path) -> None:
         ClusterKeyFile(str(tmp_path / "cluster.key"))
 
 
-@pytest.mark.parametrize(
-    ("cluster_format", "is_new", "in_clear"),
-    [(16, True, False), (16, False, True), (17, False, False)],
-)
-def test_key_stays_in_clear_text_only_for_a_rollback(cluster_format, is_new, in_clear) -> None:
-    assert needs_clear_text(cluster_format, is_new=is_new) == in_clear
-
-
-@pytest.mark.parametrize(("replayed", "present"), [(16, 17), (16, 16)])
-def test_key_is_stored_for_the_present_format_after_a_replay(tmp_path: Path, replayed, present) -> None:
-    opened(tmp_path).write(KEY, in_clear=present == 16)
-    queued, context = [], SimpleNamespace(stemmers=None)
-    config = ServerConfig().host_config("test")
-    host = SimpleNamespace(
-        config=config, context=context, start_count=1, reconciler=Mock(**{"cluster_version.is_new": False})
-    )
+def test_last_key_of_a_replay_is_stored(tmp_path: Path) -> None:
+    opened(tmp_path).write(KEY)
+    queued, config = [], ServerConfig().host_config("test")
+    host = SimpleNamespace(config=config, context=SimpleNamespace(stemmers=None), start_count=1)
     driver = SimpleNamespace(host=host, run_in_thread=lambda *task: queued.append(task), log_event=Mock())
     auth = PeerAuthenticator(driver, secret=opened(tmp_path), tls=None, advertised="", addresses={})
-    for each in (replayed, present):
-        context.format = each
-        auth.save_cluster_key(KEY)
+    for each in (f"earlier {KEY}", KEY):
+        auth.save_cluster_key(each)
     for work, done in queued:
         work()
         done(None)
-    assert opened(tmp_path).holds(KEY, in_clear=present == 16)
+    assert opened(tmp_path).holds(KEY)

@@ -3,7 +3,7 @@
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica
 
-from comity.formats.versions import WITH_LEASE_TTLS
+from comity.store.old_formats import WITH_LEASE_TTLS
 from comity.store.state import lease_table
 
 KEY = ("SET k v PX 8000", "COMITY.LEASE k"), "PTTL k"

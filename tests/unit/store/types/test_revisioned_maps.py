@@ -5,7 +5,7 @@ import random
 import pytest
 from tests.support.revisioned_map import MANY, Map
 
-from comity.formats.versions import WITH_REVISIONED_MAPS
+from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.types.revisioned import events, transactions
 from comity.store.types.revisioned.leases import MAX_STEP_MS
 from comity.store.types.revisioned.versions import STEP_NAMES

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 
 from comity.formats.keyspace_names import key_prefix
 from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_SPARED_KEYSPACES
 from comity.keyspaces import spared
 from comity.keyspaces.catalogue import KeyspaceError
 
@@ -57,12 +56,10 @@ def parse_options(
     return words, options
 
 
-def parse_mark(words: Mapping[str, str], name: str, cluster_format: int, *, is_copy: bool) -> str:
+def parse_mark(words: Mapping[str, str], name: str, *, is_copy: bool) -> str:
     """Return the mark with which flushes spare a new keyspace. A standby's follower creates a copy."""
     if (mark := words.get(SPARED_FROM)) is None:
         return spared.ALL if is_copy else spared.NONE
-    if cluster_format < WITH_SPARED_KEYSPACES:
-        raise KeyspaceError(f"{SPARED_FROM} {REQUIRES_FINALIZE}")
     if mark not in spared.MARKS:
         raise KeyspaceError(f"unknown flushes {mark!r}; choose one of: {', '.join(spared.MARKS)}")
     if mark != spared.NONE and not key_prefix(name):

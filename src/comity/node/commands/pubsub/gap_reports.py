@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.commands.pubsub.channel_history import ChannelHistory
 from comity.node.commands.pubsub.witness import Witness
 from comity.node.groups.peers import Peers
@@ -79,11 +78,7 @@ class GapReports[Waiter]:
         missed = report.missed.report(context.now_ns)
         message = GapReport(context.incarnation, report.number, peer, missed)
         for voter in voters:
-            if voter == context.node or voter in report.witnesses:
-                continue
-            if not self.peers.may_read_format(voter, WITH_ACKNOWLEDGED_MESSAGES):
-                report.witnesses.add(voter)  # It cannot take part, and must not stop publishers.
-            elif voter in self.peers.up:
+            if voter != context.node and voter not in report.witnesses and voter in self.peers.up:
                 context.send(voter, 0, KIND_GAP_REPORT, encode(message))
         if context.node in voters and context.node not in report.witnesses:
             self.witness.record(context.node, message, partial(self.on_ack, context.node, 0))

@@ -7,7 +7,6 @@ grant also vouches for its sender's subscriber counts, so that a message without
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.clients.held_pushes import HeldPushes
 from comity.node.commands.pubsub.remote_subscribers import RemoteSubscribers
 from comity.node.commands.pubsub.subscription_feed import ACK_TIMEOUT_NS
@@ -103,7 +102,7 @@ class Leases:
         self.witness.leave(self._leases)
 
     def _ask(self, peer: int) -> None:
-        if peer in self.peers.up and self.peers.may_read_format(peer, WITH_ACKNOWLEDGED_MESSAGES):
+        if peer in self.peers.up:
             context, lease = self.context, self._leases.get(peer) or _Lease(0)
             request = LeaseRequest(context.incarnation, context.now_ns, lease.incarnation, lease.seen)
             context.send(peer, 0, KIND_LEASE_REQUEST, encode(request))
@@ -153,6 +152,6 @@ class Leases:
             self.held_pushes.settle_doubts()
 
     def _end_of_lease(self, voter: int) -> int:
-        if voter == self.context.node or not self.peers.may_read_format(voter, WITH_ACKNOWLEDGED_MESSAGES):
+        if voter == self.context.node:
             return self.context.now_ns + LEASE_NS
         return self._leases[voter].ends_ns if voter in self._leases else 0

@@ -39,20 +39,13 @@ class PublicationReceiver:
     deliver: Callable[[Publication], object]
     on_missed: Callable[[MissedChannels], None]
     _streams: dict[int, _Stream] = field(default_factory=dict)
-    _last_unacknowledged: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """The incarnation and number of each peer's last message outside a stream, for deduplication."""
 
     def __post_init__(self) -> None:
         self.feed.confirmation_listeners.append(self._deliver_waiting)
 
     def on_publication(self, peer: int, number: int, publication: Publication) -> None:
         """Handle a message that was published on another node."""
-        if publication.stream is None:
-            position = publication.incarnation, publication.number
-            if position > self._last_unacknowledged.get(peer, (0, 0)):
-                self._last_unacknowledged[peer] = position
-                self.deliver(publication)
-        elif stream := self._stream(peer, publication.incarnation, publication.stream):
+        if stream := self._stream(peer, publication.incarnation, publication.stream):
             self._accept(stream, publication)
             self._continue(peer, stream, publication.stream)
 

@@ -24,7 +24,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.clients.connection import Connection
 from comity.node.clients.held_output import HeldOutput, Hold
 from comity.node.clients.outage import Outage
@@ -125,9 +124,7 @@ class PublicationSender:
         """Pass a message to the peers that need it, and hold the publisher's reply until they have it."""
         channel, _, sharded = message
         for peer in self.peers.links:
-            if not self.peers.may_read_format(peer, WITH_ACKNOWLEDGED_MESSAGES):
-                self._send_once(peer, message)
-            elif self.remote.is_wanted(peer, channel, sharded):
+            if self.remote.is_wanted(peer, channel, sharded):
                 self._append(peer, publisher, message)
         if self.context.now_ns >= self.leases.renewal_ns:
             self.leases.renew()
@@ -147,13 +144,6 @@ class PublicationSender:
     def script_clients(self) -> list[Connection]:
         """The clients of the `holding` block that is running, if any."""
         return [hold.connection for hold in self._of_scripts.holds] if self._of_scripts else []
-
-    def _send_once(self, peer: int, message: Message) -> None:
-        if peer in self.peers.up:
-            publication = Publication(
-                *message, self.context.incarnation, self.context.next_request_id(), None, message.mark
-            )
-            self.context.send(peer, 0, KIND_PUBLICATION, encode(publication))
 
     def _append(self, peer: int, publisher: Connection, message: Message) -> None:
         stream, now_ns = self._streams[peer], self.context.now_ns
@@ -312,12 +302,6 @@ class PublicationSender:
     def on_link_up(self, peer: int) -> None:
         """Wait for a peer again, and send it what the last connection may have lost."""
         if (stream := self._streams.get(peer)) is None:
-            return
-        if not self.peers.may_read_format(peer, WITH_ACKNOWLEDGED_MESSAGES):
-            while stream.awaited:
-                self._send_once(peer, (sent := self._pop(stream)).message)
-                self._count_delivery(sent.replies)
-            stream.acknowledged = stream.last
             return
         if stream.is_abandoned:
             stream.silent_ticks = 0

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_ACKNOWLEDGED_MESSAGES
 from comity.node.commands.pubsub.channel_history import ChannelHistory
 from comity.node.commands.pubsub.subscription_feed import SubscriptionFeed
 from comity.node.groups.peers import Peers
@@ -164,5 +163,4 @@ class Witness:
         if not self._has_left:
             self._has_left = True
             for peer in sorted({*self._holders, *grantors}):
-                if self.peers.may_read_format(peer, WITH_ACKNOWLEDGED_MESSAGES):
-                    self._grant(peer, self._holder(peer))
+                self._grant(peer, self._holder(peer))

@@ -93,7 +93,7 @@ class Progress(msgspec.Struct, frozen=True):
     uncovered: Text = msgspec.field(name="uncovered", default="")
     """The keyspaces in external backends, which the backup lacks."""
     open_choices: Text = msgspec.field(name="open_choices", default="")
-    """What the backup exposes or lacks without the operator's consent. Releases before 0.9 ignore it."""
+    """What the backup exposes or lacks without the operator's consent."""
 
     @property
     def pid(self) -> int | None:
@@ -175,9 +175,9 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     divergences: tuple[Divergence, ...] = ()
     """What scrubs have found in this node's groups."""
     is_encrypted: bool | None = None
-    """Whether the node encrypts its data at rest."""
+    """Whether the node encrypts its data at rest; None from a node that is too old for this release."""
     external: tuple[str, ...] = ()
-    """With `groups`, the labels of the keyspaces in external backends. Releases before 0.9 omit it too."""
+    """With `groups`, the labels of the keyspaces in external backends."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):

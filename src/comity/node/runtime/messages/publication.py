@@ -3,7 +3,7 @@
 import msgspec
 
 KIND_STREAM_PROBE = 226
-"""A `StreamProbe`. Only for nodes that read format 17, like the others."""
+"""A `StreamProbe`."""
 KIND_PUBLICATION_ACK = 227
 """A `PublicationAck`."""
 KIND_GAP_REPORT = 222
@@ -35,11 +35,10 @@ class Publication(msgspec.Struct, frozen=True, array_like=True):
     channel: bytes
     message: bytes
     sharded: bool
-    incarnation: int = 0
-    number: int = 0
-    """The sender's sequence number. With `stream`, it is consecutive for each receiver."""
-    stream: StreamState | None = None
-    """None unless both nodes read format 17. The message is then not acknowledged."""
+    incarnation: int
+    number: int
+    """The sender's sequence number, which is consecutive for each receiver."""
+    stream: StreamState
     mark: bytes = b""
     """For a message of a transaction with CLIENT ONCE; see `message_marks`."""
 

@@ -1,4 +1,4 @@
-"""The message of `comity.node.groups.write_pacing`. Since format 17."""
+"""The message of `comity.node.groups.write_pacing`."""
 
 from typing import Annotated
 

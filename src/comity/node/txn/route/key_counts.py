@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_VALIDATED_COUNTS
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.forks import fork_of, pin
 from comity.node.clients.request import ClientRequest
@@ -84,7 +83,7 @@ class KeyCountRouter(Commands):
 
     def _atomic(self, groups: Sequence[GroupHandle], session: Session) -> list[GroupHandle]:
         found = [group for group in groups if is_atomic_in(self.router, group, session.level)]
-        return found if len(found) > 1 and self.context.format >= WITH_VALIDATED_COUNTS else []
+        return found if len(found) > 1 else []
 
     def submit(self, request: ClientRequest) -> None:
         """Start to count."""

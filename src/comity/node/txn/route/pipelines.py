@@ -23,7 +23,6 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.formats.versions import WITH_REVOCABLE_VOTES
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.forks import fork_pipeline
@@ -141,8 +140,7 @@ class PipelineCombiner(Commands):
         ):
             return None
         if (
-            self.context.format < WITH_REVOCABLE_VOTES
-            or self._sends_notifications()  # Each group would send those of its own commands together.
+            self._sends_notifications()  # Each group would send those of its own commands together.
             or not connection.may_combine()
             or self.coordinator.claims.are_all_keys_claimed
         ):

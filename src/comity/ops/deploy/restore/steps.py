@@ -74,8 +74,6 @@ from comity.ops.profile import has_profile
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.system.files import replace_file
 
-WITHOUT_CHOICES = "0.8."
-"""The release whose `comity restore` lacks --skip-external, --keep-reporting and related options."""
 # A reboot must not start a node on an empty directory. The installer enables the service again.
 _STOP = '[ ! -e "$2" ] || systemctl disable --quiet --now "$1"'
 
@@ -163,16 +161,14 @@ class Steps:
             options.append("--engines")
         if request.users:
             options.append(f"--users={request.users}")
-        installed = release or self.deployment.facts(first)
-        program = installed.program
-        if not installed.version.startswith(WITHOUT_CHOICES):
-            options.append("--ignore-successors")  # The plan has chosen among them.
-            if request.skip_external or request.practice:
-                options.append("--skip-external")
-            if not request.practice:
-                options.append("--keep-reporting")
-            elif not request.users:
-                options.append("--users=old")  # No node starts on the result.
+        program = (release or self.deployment.facts(first)).program
+        options.append("--ignore-successors")  # The plan has chosen among them.
+        if request.skip_external or request.practice:
+            options.append("--skip-external")
+        if not request.practice:
+            options.append("--keep-reporting")
+        elif not request.users:
+            options.append("--users=old")  # No node starts on the result.
 
         def build() -> Restored:
             restored = build_node(self.deployment, source, first, program, options)

@@ -30,9 +30,7 @@ def _read(call: Call, databases: Iterable[int], is_comity: bool) -> Indexes:
     by_database: dict[int, dict[bytes, IndexSpec | str]] = {}
     for number in sorted({0, *databases}):
         if is_error(names := call(number, b"FT._LIST")):
-            has_none = phrases.UNKNOWN_COMMAND in str(names).lower() or phrases.REQUIRES_FINALIZE in str(
-                names
-            )
+            has_none = phrases.UNKNOWN_COMMAND in str(names).lower()
             return {} if has_none else {UNLISTED: str(names)}
         found = {name: _spec(ServerIndexes(call, number, is_comity), name) for name in names}
         if is_comity or found != by_database.get(0):  # Redis lists those of database 0 in every database.

@@ -42,16 +42,10 @@ class ServerIndexes:
     def create(self, name: bytes, spec: IndexSpec) -> None:
         """Create an index with its own analysis, whatever the server's setting, unless the name is taken."""
         send = partial(self._send, b"FT.CREATE", name, unless=phrases.DUPLICATE_INDEX)
-        if not self._is_comity:
+        if self._is_comity:
+            send(ANALYSIS, analysis_of(spec).encode(), *spec.comity_arguments)
+        else:
             send(*spec.redis_arguments)
-            return
-        analysis = analysis_of(spec).encode()
-        try:
-            send(ANALYSIS, analysis, *spec.comity_arguments)
-        except redis.ResponseError as error:
-            if phrases.UNKNOWN_ONIDLE not in str(error) or spec.parse().deletes_documents:
-                raise
-            send(ANALYSIS, analysis, *spec.without_analysis)  # 0.8.0 always keeps the documents.
 
     def extend(self, name: bytes, old: IndexSpec, new: IndexSpec) -> bool:
         """Try to add the fields that are all that `old` lacks, and return whether that has worked."""

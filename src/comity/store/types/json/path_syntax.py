@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable
 
-from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_ABORTING_LIMITS
 from comity.store.types.json import documents
 from comity.store.types.json.regexes import OPERATOR, REGEX_FUNCTIONS, RegexTest
 from comity.store.types.json.selectors import (

@@ -9,8 +9,8 @@ import struct
 from typing import Any
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_ABORTING_LIMITS
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_ABORTING_LIMITS
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import DOUBLE, SIGNED, STRING, UNSIGNED
 from comity.store.rdb.writing import length

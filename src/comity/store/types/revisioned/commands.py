@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from functools import partial, wraps
 
-from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.store.command import (
     METADATA_ACCESS,
     ONE_KEY,
@@ -16,6 +15,7 @@ from comity.store.command import (
 from comity.store.compat.arguments import NO_SUCH_KEY, NOT_AN_INTEGER, integer, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk, joined_bulks
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.state.context import CommandContext
 from comity.store.types.revisioned import errors, events, leases, ranges, requests
 from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER

@@ -6,8 +6,8 @@ from operator import itemgetter
 from typing import Any, Literal
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_REVISIONED_MAPS
 from comity.store.errors import CommandError, LimitError
+from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.rdb import skipping
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader

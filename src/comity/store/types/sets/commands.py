@@ -6,7 +6,6 @@ from itertools import filterfalse, islice
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_REPORTED_EVENTS
 from comity.store.command import (
     ALL_KEYS,
     INSERT_ACCESS,
@@ -20,7 +19,7 @@ from comity.store.command import (
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.engines.layout import EXPIRES_MS
-from comity.store.old_formats import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS
+from comity.store.old_formats import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS, WITH_REPORTED_EVENTS
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,

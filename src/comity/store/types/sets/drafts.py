@@ -4,8 +4,8 @@ from functools import partial
 
 import hiredis
 
-from comity.formats.versions import WITH_REPORTED_EVENTS
 from comity.store.compat.replies import ZERO
+from comity.store.old_formats import WITH_REPORTED_EVENTS
 from comity.store.script_forms import (
     UNCHANGED,
     Commands,

@@ -1,11 +1,10 @@
 """A subscriber gets every message in real-time order, or is disconnected, whichever node or link fails."""
 
 import pytest
-from tests.support.memory_client import Client, TextClient, started
+from tests.support.memory_client import Client, TextClient
 from tests.support.message_network import Network, publish_ms, subscriber, texts
 from tests.support.settled_cluster import settled_cluster
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_ACKNOWLEDGED_MESSAGES, Formats
 from comity.node.commands.pubsub import channel_history, sender
 from comity.node.runtime.messages.core import KIND_PUBLICATION
 from comity.node.runtime.messages.publication import KIND_PUBLICATION_ACK
@@ -213,17 +212,3 @@ def test_publisher_starts_no_command_while_much_is_unacknowledged(cluster, monke
     assert len(texts(local)) == 2
     cluster.resume()
     assert (len(texts(local)), len(texts(remote))) == (3, 5)
-
-
-@pytest.mark.slow
-def test_node_of_an_earlier_release_exchanges_messages_and_is_not_awaited():
-    cluster = started(kind=Network, formats=Formats(FIRST, WITH_ACKNOWLEDGED_MESSAGES - 1))
-    cluster.formats = SUPPORTED
-    for node in (1, 2):
-        cluster.kill(node)
-        cluster.start(node)
-    cluster.elect()
-    clients = [subscriber(cluster, node) for node in (1, 2, 3)]
-    assert [publish_ms(cluster, node, f"PUBLISH news {node}") for node in (1, 2, 3)] == [0, 0, 0]
-    assert [texts(each) for each in clients] == [list("123")] * 3
-    assert {each[:2] for each in cluster.kinds if each[2] == KIND_PUBLICATION_ACK} == {(1, 2), (2, 1)}

@@ -3,14 +3,16 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 from tests.support.backend_cluster import BackendCluster
 from tests.support.memory_client import OK, Client, started
+from tests.support.old_logs import restart_with_this_release, running_in
 from tests.support.waiting import run_until
 
-from comity.formats.versions import FIRST, SUPPORTED, WITH_SPARED_KEYSPACES, Formats
 from comity.keyspaces import migrations
+from comity.keyspaces.spared import EARLIER_SETTING
+from comity.store.old_formats import WITH_SPARED_KEYSPACES
 
-WITHOUT_MARKS = Formats(FIRST, WITH_SPARED_KEYSPACES - 1)
 FLUSHES = [
     ["{}"],
     ["CLIENT ONCE me 1 {}"],
@@ -121,7 +123,6 @@ def test_mark_can_be_seen_set_and_cleared_and_ends_with_its_keyspace():
         ("CONFIG SET default:comity-spared-from all", "only a named keyspace"),
         ("CONFIG SET :db1:comity-spared-from all", "only a named keyspace"),
         ("CONFIG SET x:comity-spared-from all", "there is no keyspace"),
-        ("CONFIG SET flushall-keyspaces no", "comity-spared-from"),
         ("KEYSPACE CREATE :db1 SPAREDFROM all", "only a named keyspace"),
         ("KEYSPACE CREATE x SPAREDFROM yes", "none, flushdb, all"),
     ],
@@ -132,24 +133,19 @@ def test_mark_that_would_spare_nothing_is_rejected(command, error):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["no", "yes"])
-def test_upgrade_spares_what_flushes_have_spared_before(setting):
-    cluster = started(3, BackendCluster, formats=WITHOUT_MARKS, keyspaces=("default", "static"))
-    client = client_of(cluster, "old", "kept")
-    cluster.migrate("DROP kept KEEP")
-    assert client(f"CONFIG SET flushall-keyspaces {setting}") == OK
-    cluster.formats = SUPPORTED
-    cluster.kill(1)
-    cluster.start(1)
-    cluster.elect()
-    cluster.run(500)
-    client, names = client_of(cluster, "during"), ["old", "during", "static"]
-    for is_finalized in (False, True):
-        if is_finalized:
-            cluster.finalize()
-            client = client_of(cluster, "new")
-        assert left_by(client, "FLUSHDB", *names, "kept", "new") == names
-        assert left_by(client, "FLUSHALL", *names, "kept", "new") == (names if setting == "no" else [])
-    assert client("CONFIG GET flushall-keyspaces") == []
+def test_raised_data_is_spared_by_the_flushes_that_have_spared_it(setting, monkeypatch):
+    with running_in(WITH_SPARED_KEYSPACES - 1, monkeypatch) as formats:
+        cluster = started(3, BackendCluster, formats=formats, keyspaces=("default", "static"))
+        client_of(cluster, "old", "kept")
+        cluster.migrate("DROP kept KEEP")
+        metadata = cluster.hosts[cluster.elect()].metadata_group
+        metadata.propose(replace(metadata.catalogue, settings={EARLIER_SETTING: setting}), lambda _: None)
+        cluster.run(500)
+    restart_with_this_release(cluster)
+    client, names = client_of(cluster, "new"), ["old", "static"]
+    assert left_by(client, "FLUSHDB", *names, "kept", "new") == names
+    assert left_by(client, "FLUSHALL", *names, "kept", "new") == (names if setting == "no" else [])
+    assert EARLIER_SETTING not in cluster.hosts[1].metadata_group.catalogue.settings
 
 
 def test_static_keyspace_of_a_new_cluster_has_no_mark():
