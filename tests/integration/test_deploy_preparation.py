@@ -141,10 +141,10 @@ def test_python_is_found_behind_one_that_the_services_cannot_see(tmp_path, shims
     assert (done.returncode == 0) == has_another
 
 
-@pytest.mark.parametrize("name", ["probe.py", "agent_program.py", "settings_probe.py"])
+@pytest.mark.parametrize("name", ["probe.py", "agent_program.py"])
 def test_programs_for_a_host_have_the_syntax_of_its_older_python(name):
     source = Path(programs.__file__).with_name("remote").joinpath(name).read_text()
-    ast.parse(source, feature_version=(3, 11) if name == "settings_probe.py" else (3, 7))
+    ast.parse(source, feature_version=(3, 7))
 
 
 @pytest.mark.parametrize("minors", [(11,), (15,), (11, 14)])

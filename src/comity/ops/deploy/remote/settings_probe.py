@@ -1,9 +1,7 @@
 """Runs on a host with a node's account and release, and checks the settings on its standard input.
 
-It may use only what every release with installers has.
+It may use only what the previous release has too.
 """
-
-from __future__ import annotations
 
 import ctypes
 import os
