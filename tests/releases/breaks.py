@@ -62,10 +62,10 @@ def unexplained_interfaces(problems, breaks=BREAKS):
     return [each for each in problems if not any(re.match(pattern, each) for pattern in patterns)]
 
 
-def unexplained_tests(failures, breaks=BREAKS):
-    """The failures (ID -> report) that no break explains, and the listed tests that do not fail."""
+def unexplained_tests(failures, breaks=BREAKS, left_out=()):
+    """The failures (ID -> report) that no break explains, and the listed tests that ran and did not fail."""
     listed = {test for each in breaks for test in each.tests}
-    unused = set(listed)
+    unused = listed - {name for test in left_out for name in (test, test.partition("[")[0])}
     for test, report in failures.items():
         entries = listed & {test, test.partition("[")[0]}
         unused -= entries

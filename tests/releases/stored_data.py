@@ -19,7 +19,8 @@ from tools.fixtures.contents import format_in_force
 from tools.fixtures.program import Program
 
 from comity.chaos.ports import free_ports
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import FIRST as FIRST_FORMAT
+from comity.formats.versions import FLOOR, SUPPORTED
 from comity.node.runtime.messages.scrub import ScrubStatus
 from comity.ops.settled import wait_until_settled
 from comity.ops.stopwatch import Stopwatch
@@ -45,12 +46,19 @@ def is_subsumed(name):
     return name.endswith(("-stopped", "-closed")) and not is_kept
 
 
-def each_fixture(kind):
+def is_landmark(name):
+    """Whether CI takes this fixture through the long tests too: it has the first format, the last one that is
+    raised, or one in which nodes still run.
+    """
+    return not is_subsumed(name) and not FIRST_FORMAT < MANIFESTS[name]["format"] < FLOOR - 1
+
+
+def each_fixture(kind, is_in_ci=lambda name: not is_subsumed(name)):
     """Parametrize a test by `fixture`, the path of each fixture of that kind."""
     names = [name for name, manifest in MANIFESTS.items() if manifest["kind"] == kind]
-    assert names, f"there is no fixture of kind {kind}"
+    assert any(map(is_in_ci, names)), f"CI has no fixture of kind {kind}"
     cases = [
-        pytest.param(FIXTURES / name, marks=pytest.mark.soak if is_subsumed(name) else ()) for name in names
+        pytest.param(FIXTURES / name, marks=() if is_in_ci(name) else pytest.mark.soak) for name in names
     ]
     return pytest.mark.parametrize("fixture", cases, ids=names)
 

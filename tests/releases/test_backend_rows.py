@@ -6,8 +6,10 @@ from hashlib import sha1
 from pathlib import Path
 
 import pytest
+from tests.releases.old_sources import LAST, SECOND
 from tests.support.backend_cluster import ENGINE, BackendCluster
 from tests.support.shared_processes import SharedProcesses
+from tests.support.tiers import soak_except
 
 from comity.keyspaces.backends.datasets import MESSAGES_PREFIX
 from comity.node.groups.external.layout import DIVIDED
@@ -53,7 +55,7 @@ def test_rows_are_attached_without_their_cluster(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(FIXTURES))
+@pytest.mark.parametrize("name", soak_except(sorted(FIXTURES), SECOND, "format-12", LAST))
 def test_rows_are_read_changed_and_migrated(name):
     fixture = FIXTURES[name]
     cluster = BackendCluster(1)

@@ -27,6 +27,13 @@ def test_each_failed_test_needs_a_break_and_each_listed_test_a_failure(failed, l
     assert len(list(unexplained_tests(dict.fromkeys(failed, ""), breaks))) == count
 
 
+def test_listed_test_that_was_left_out_needs_no_failure():
+    breaks = [Break("gain", "step", tests=("a", "b"))]
+    assert list(unexplained_tests({}, breaks, left_out=["a[1]"])) == [
+        "b does not fail. Remove it from BREAKS."
+    ]
+
+
 def test_break_excuses_only_its_own_interfaces_and_blocks():
     breaks = [Break("gain", "step", interfaces=("flag: --old$",), blocks={"page#0": ("old()", "new()")})]
     assert unexplained_interfaces(["flag: --old", "flag: --older"], breaks) == ["flag: --older"]

@@ -1,7 +1,7 @@
 """The last release's unit tests pass against today's code, as far as they use only public names.
 
 `behaviour/selection.py` has the rule. For their cost, tests of real processes are left out, and so are slow
-tests outside the library.
+tests. `make soak` runs the library's slow tests too.
 """
 
 import json
@@ -17,8 +17,6 @@ from tests.releases.old_sources import LAST, files_of
 from tests.releases.surface.python_names import listed_in
 
 LIBRARY = "tests/unit/blocks/"
-CORRECTIONS = {}
-"""Repairs of the release's tests that passed only by their timing: path -> a text, and its replacement."""
 
 
 @pytest.fixture(scope="module")
@@ -32,8 +30,7 @@ def reduced_tests(tmp_path_factory):
     emptied = {path for path in tests if not selection.tests_in(path)}
     for path in selection.sources.keys() - emptied:
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
-        code = upgraded_test(path, selection.sources[path])
-        (directory / path).write_text(code.replace(*CORRECTIONS[path]) if path in CORRECTIONS else code)
+        (directory / path).write_text(upgraded_test(path, selection.sources[path]))
     (directory / "tests/__init__.py").touch()  # Today's helpers must not fill in.
     (directory / "pyproject.toml").write_bytes(files["pyproject.toml"])
     shutil.copy(Path(__file__).parent / "behaviour/plugin.py", directory / "tests/conftest.py")
@@ -42,7 +39,7 @@ def reduced_tests(tmp_path_factory):
 
 def run_pytest(directory, *arguments):
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "hypothesispytest"]
-    command += ["-m", "not processes and not soak", "-k", "blocks or not slow", "--tb=short", *arguments]
+    command += ["-m", "not processes and not soak", "--tb=short", *arguments]
     (directory / "results.json").unlink(missing_ok=True)
     done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=1200, check=False)
     assert done.returncode in (0, 1), done.stdout + done.stderr
@@ -50,9 +47,11 @@ def run_pytest(directory, *arguments):
 
 
 @pytest.mark.slow
-def test_public_tests_of_the_last_release_pass_unless_a_break_names_them(reduced_tests):
-    results = run_pytest(reduced_tests)
-    if found := list(unexplained_tests(results["failed"])):
+@pytest.mark.soak_after_first
+@pytest.mark.parametrize("selected", ["not slow", "blocks or not slow"])
+def test_public_tests_of_the_last_release_pass_unless_a_break_names_them(reduced_tests, selected):
+    results = run_pytest(reduced_tests, "-k", selected)
+    if found := list(unexplained_tests(results["failed"], left_out=results["deselected"])):
         pytest.fail("\n\n".join([f"Tests of release {LAST}, in {reduced_tests}:", *found]), pytrace=False)
     assert sum(test.startswith(LIBRARY) for test in results["passed"]) > 300, "the rule selects too little"
 

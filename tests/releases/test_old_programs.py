@@ -239,6 +239,7 @@ def test_protocol_block_drives_a_new_protocol():
 
 
 @pytest.mark.processes
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("name", ["workbench#0", "workbench#1"])
 def test_workbench_block_passes_its_assertions(name):
     write_examples(LAST, Path())
@@ -273,6 +274,7 @@ def test_redis_example_runs():
     assert "2000 operations of 8 clients, linearizable" in run_example("redis_register")
 
 
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.skipif(
     not shutil.which("initdb") and not list(Path("/usr/lib/postgresql").glob("*/bin")),
@@ -282,6 +284,7 @@ def test_postgres_example_runs():
     assert "write-skew" in run_example("postgres_isolation")
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("name", ["abd", "viewstamped"])
 def test_protocol_example_passes_a_seed(name):
     write_examples(LAST, Path())
@@ -326,6 +329,7 @@ def test_order_service_passes_its_audit_in_a_simulation():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.soak
 def test_shop_with_an_outbox_ships_every_order_in_a_simulation():
     write_examples(LAST, Path())
     test = "test_orders.py::test_every_order_ships[shop_with_outbox]"

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,11 @@ from tests.releases.old_sources import (
     compile_node,
     environment_of,
 )
+from tests.releases.stored_data import assert_scrub_is_clean
 from tests.support.cli_output import output_of, run_in_process
 from tests.support.waiting import until
+from tools.fixtures import workload
+from tools.fixtures.connections import SocketConnection
 
 from comity.chaos.cluster import Cluster
 from comity.chaos.upgrade import unpack_release
@@ -25,6 +29,7 @@ from comity.formats.versions import SUPPORTED
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 REPOSITORY = Path(__file__).parents[2]
+KEYSPACES = ["raft", "chain", "ranged"]
 
 
 def unpack_and_compile(source: str, directory: Path) -> Path:
@@ -55,11 +60,19 @@ def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) 
     assert len({digest for _, digest in report["digests"].values()}) == 1
 
 
-def test_a_hold_outlasts_a_rollback_in_which_the_earlier_release_leads_and_changes_the_catalogue() -> None:
+def test_a_hold_outlasts_a_rollback_and_a_scrub_finds_the_replicas_of_both_releases_equal() -> None:
+    """During the rollback, the earlier release leads and changes the catalogue."""
     earlier = Path(environment_of(LAST_WITH_OLDER_FORMAT)["PYTHONPATH"])
 
-    def install(node, package):
-        node.stop()
+    def connect(node):
+        return closing(SocketConnection(node.endpoint.redis_port))
+
+    def write(generation, node, **options):
+        with connect(node) as connection:
+            workload.write([connection], KEYSPACES, generation, **options)
+
+    def install(node, package, is_killed=False):
+        (node.kill if is_killed else node.stop)()
         node.package = package
         node.start()
         cluster.wait_ready()
@@ -72,9 +85,15 @@ def test_a_hold_outlasts_a_rollback_in_which_the_earlier_release_leads_and_chang
         for node in cluster.nodes:
             node.package = earlier
         cluster.start()
+        with connect(first) as connection:
+            for keyspace in KEYSPACES:
+                assert workload.create_keyspaces(connection, [keyspace])
+                cluster.settle()
+        write(1, first)
         assert "nothing was done" in upgrade("hold", code=1)
-        for node in others:
-            install(node, None)
+        install(others[0], None)  # This replica keeps the records that the earlier release has flushed.
+        write(2, first)
+        install(others[1], None, is_killed=True)  # This one replays what that release has logged.
         assert "is on hold" in upgrade("hold")
         install(first, None)
         assert "on hold" in upgrade("status")
@@ -96,6 +115,9 @@ def test_a_hold_outlasts_a_rollback_in_which_the_earlier_release_leads_and_chang
         until("the leader counts", lambda: "finalizes itself in 24 h 0 min" in upgrade("status"))
         assert f"format version {SUPPORTED.newest}" in upgrade("finalize")
         assert "nothing to finalize" in upgrade("hold", code=1)
+        write(3, first, large=False)
+        with ExitStack() as stack:
+            assert_scrub_is_clean([stack.enter_context(connect(node)) for node in cluster.nodes])
 
 
 def test_a_primary_waits_for_the_follower_and_then_for_the_format_of_its_standby(tmp_path: Path) -> None:

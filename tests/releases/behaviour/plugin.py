@@ -11,7 +11,11 @@ settings.register_profile(
 settings.load_profile("release")
 gc.set_threshold(50_000)
 
-RESULTS = {"passed": [], "failed": {}}
+RESULTS = {"passed": [], "failed": {}, "deselected": []}
+
+
+def pytest_deselected(items):
+    RESULTS["deselected"] += [item.nodeid for item in items]
 
 
 def pytest_collectreport(report):

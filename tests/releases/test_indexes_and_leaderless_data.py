@@ -1,5 +1,6 @@
-"""Gossip and quorum data of release 0.2.0 opens whole, and converges under writes."""
+"""Search indexes, gossip and quorum data of release 0.2.0 open whole, also on a node that is behind."""
 
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -20,6 +21,8 @@ pytestmark = pytest.mark.processes
 
 OLD_FORMAT = FORMATS[FOURTH]
 
+FRESH = 20
+DEFINITION = ("PREFIX", "1", "doc:", "SCHEMA", "text", "TEXT", "state", "TAG", "number", "NUMERIC")
 SIZE = 60
 REGISTERS = ("quorum", "siblings")
 SHORT_LOG = ("OPTION", "max_message_bytes", "1500", "OPTION", "max_log_bytes", "1500")
@@ -84,12 +87,68 @@ class Window:
         return True
 
 
+def executed(node, *command):
+    """Return the reply to a command, repeating it while the node refuses it for now, as during a build."""
+
+    def attempt():
+        reply = node.call(*command)
+        assert not str(reply).startswith(("TRYAGAIN", "CLUSTERDOWN", "LOADING")), reply
+        return [reply]
+
+    return until(f"node {node.number} executes {command}", attempt, retry_on=AssertionError)[0]
+
+
+class Documents:
+    """Each step adds a document and rewrites an older one, which the old release may have indexed."""
+
+    def __init__(self):
+        self.steps, self.indexes = 0, []
+
+    def write(self, *nodes):
+        for node in itertools.islice(itertools.cycle(nodes), FRESH + 5):
+            self.put(node, self.steps, "fresh", "the running foxes")
+            if self.steps >= FRESH:
+                self.put(node, self.steps - FRESH, "stale", "the sleeping dogs")
+            self.steps += 1
+
+    def put(self, node, number, state, text):
+        command = ("HSET", f"doc:{number}", "number", str(number), "state", state, "text", text)
+        until("a write", lambda: isinstance(node.call(*command), int))
+
+    def create_index(self, *running):
+        def is_built(node):
+            return isinstance(node.call("FT.SEARCH", self.indexes[-1], "*", "LIMIT", "0", "0"), list)
+
+        self.indexes.append(f"index{len(self.indexes)}")
+        assert executed(running[0], "FT.CREATE", self.indexes[-1], *DEFINITION) == b"OK"
+        for node in running:
+            until("the index", partial(is_built, node))
+
+    def check(self, nodes):
+        for node, index in itertools.product(nodes, self.indexes):
+            self._check(node, index)
+        until("equal replicas", lambda: len({node.call("COMITY.DIGEST")[1] for node in nodes}) == 1)
+
+    def _check(self, node, index):
+        keys = [b"doc:%d" % number for number in range(self.steps)]
+        for query, expected in {
+            "@number:[0 +inf]": keys,
+            "@state:{fresh}": keys[-FRESH:],
+            "running": keys[-FRESH:],
+            '"sleeping dogs"': keys[:-FRESH],
+        }.items():
+            found = executed(
+                node, "FT.SEARCH", index, query, "NOCONTENT", "SORTBY", "number", "LIMIT", "0", "9999"
+            )
+            assert found == [len(expected), *expected], (node.number, index, query)
+
+
 @pytest.mark.slow
-def test_gossip_and_quorum_data_converges_although_a_node_has_missed_writes(tmp_path):
+def test_indexes_find_every_write_and_replicas_converge_although_a_node_has_missed_writes(tmp_path):
     released = environment_of(FOURTH)
     cluster = Nodes(tmp_path, 3)
     nodes = one, two, three = cluster.all
-    window = Window()
+    window, documents = Window(), Documents()
 
     def has_all_data(node):
         with connect(node) as connection:
@@ -130,14 +189,23 @@ def test_gossip_and_quorum_data_converges_although_a_node_has_missed_writes(tmp_
             for _ in range(SIZE):
                 window.step(connection)
             connection.require("PEXPIREAT", "gossip:hash", str(workload.YEAR_2100_MS))
+        documents.create_index(*nodes)
+        documents.write(*nodes)
         converge()
         miss_writes(three, one)
+        documents.write(one, two)
+        documents.create_index(one, two)
+        documents.write(one, two)
         assert one.stop() == 0  # This version opens the flushed records of this node, and the WAL of others.
         two.kill()
         start_all({})
         converge()
         with connect(two) as connection:
             until("the newest format", lambda: format_in_force(connection) == SUPPORTED.newest)
+        documents.check(nodes)
+        documents.create_index(*nodes)
+        documents.write(*nodes)
+        documents.check(nodes)
         miss_writes(two, three)
         with window.writing_at(three):
             two.start().ready()
