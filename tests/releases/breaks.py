@@ -36,6 +36,7 @@ BREAKS = [
             # Counts that are listed only if they are not 0, as they were in the further workloads.
             r".*JSON key: comity simulate --json: \.(restores\.|operations\.(fail|info))",
         ),
+        tests=released("simulator/test_workload_table.py", "plan_rejects_an_unknown_workload"),
     ),
     Break(
         "A violation names its workload once",
