@@ -121,7 +121,6 @@ def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["paxos", "gossip"])
 def test_small_updates_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
