@@ -38,10 +38,6 @@ PROCESS_FOLDERS = tuple(
 )
 # Tests in these folders start processes, or simulate clusters or programs. They are slow unless `smoke`.
 SLOW_FOLDERS = (*PROCESS_FOLDERS, Path(ROOT, "tests", "simulation"), Path(ROOT, "tests/unit/blocks/programs"))
-# Tests in these folders measure the memory of nodes, which differs in a fork.
-MEASURING_FOLDERS = (Path(ROOT, "tests", "attacks"), Path(ROOT, "tests", "soak"))
-# These files there do not.
-NOT_MEASURING = ("test_damaged_disk.py", "test_full_disk.py", "test_malicious_member.py")
 
 settings.register_profile(
     "comity", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
@@ -88,8 +84,6 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.processes)
     if item.path.name == "test_mutants.py" or item.get_closest_marker("all_mutants"):
         item.add_marker(pytest.mark.mutants)
-    if _is_in(MEASURING_FOLDERS, item.path) and item.path.name not in NOT_MEASURING:
-        item.add_marker(pytest.mark.no_forks)
 
 
 def pytest_collection() -> None:

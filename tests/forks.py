@@ -2,8 +2,8 @@
 
 Imports are most of the CPU time of a node or a tool in a test. A fork is a real child of the test's process,
 so `subprocess` and signals work as usual. Any command that a fork could not imitate starts afresh, as do the
-processes that comity itself starts, except for those of `comity up`. The plugin acts in slow tests of real
-processes, and only on Linux.
+processes that comity itself starts, except for the nodes of `up`, `chaos` and `demo`. The plugin acts in slow
+tests of real processes, and only on Linux.
 """
 
 import subprocess

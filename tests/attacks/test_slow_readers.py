@@ -12,6 +12,8 @@ from tests.attacks.latency_monitor import assert_unharmed
 from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.no_forks  # The limit leaves little room.
+
 MEGABYTE = b"x" * (1 << 20)
 MAX_MEMORY_MB = 850
 """The peak is 490 to 810 MB, depending on how the requests interleave. All replies together are 960 MB."""

@@ -47,7 +47,7 @@ class Site:
         program.write_text(f"{release.top()}\n{release.bottom()}")
         arguments = [program, self.directory / f"node-{node}", node, self.ports[node], *self.addresses]
         self.processes[node] = subprocess.Popen(
-            [sys.executable, web.__file__, *map(str, arguments)],
+            [sys.executable, "-P", web.__file__, *map(str, arguments)],
             stdin=subprocess.PIPE,
             env=os.environ | (variables or {}),
         )

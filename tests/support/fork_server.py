@@ -24,6 +24,8 @@ MODULES = (
     *("pydantic.fields", "pydantic.main", "pydantic.type_adapter", "encodings.idna"),
 )
 """Importing these must start no thread, and keep nothing that differs between processes."""
+SUPERVISORS = (["up"], ["chaos"], ["demo"])
+"""The commands that start nodes."""
 
 
 def preload():
@@ -56,11 +58,11 @@ def fork_for_each_request():
 
 
 def serve():
-    """Return the command in each new process. `comity up` gets a server of its own, for its nodes."""
+    """Return the command in each new process. A supervisor gets a server of its own, for its nodes."""
     *streams, descriptor, reply = fork_for_each_request()
     with open(descriptor, "rb") as file:
         command, *settings = pickle.load(file)
-    if command[3:4] == ["up"]:
+    if command[3:4] in SUPERVISORS:
         ours, theirs = socket.socketpair()
         if os.fork() == 0:
             os.dup2(theirs.fileno(), 0)
@@ -81,13 +83,16 @@ def load_client():
     return module
 
 
-def become(streams, reply, command, directory, environment, is_new_session, ignored):
+def become(streams, reply, command, directory, environment, is_new_session, ignored, network):
     """Give this process the state of a new interpreter."""
     for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP}:
         handler = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         signal.signal(number, signal.SIG_IGN if number in ignored else handler)
     if is_new_session:
         os.setsid()
+    if network:
+        with open(network, "rb") as namespace:
+            os.setns(namespace, os.CLONE_NEWNET)
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
         os.close(descriptor)

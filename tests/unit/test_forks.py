@@ -1,6 +1,7 @@
 """A forked command behaves like one in a new interpreter."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,9 @@ from tests.support.forker import SERVER
 from tests.support.local_cluster import free_base
 from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
+
+from comity.chaos.cluster import Cluster
+from comity.chaos.network import Namespaces
 
 pytestmark = [
     pytest.mark.slow,
@@ -50,7 +54,8 @@ def test_fork_has_the_same_output_and_exit_code(tmp_path, words):
     assert run({}) == run(FRESH)
 
 
-def test_node_is_a_child_with_its_own_session_and_variables(tmp_path, forker):
+def test_node_is_a_child_with_its_own_session_and_variables_and_the_usual_memory(tmp_path, forker):
+    peaks_mb = []
     with running_cluster(tmp_path) as nodes:
         (node,) = nodes.all
         for variables, forks in (({}, forker is not None), (FRESH, False)):
@@ -61,7 +66,18 @@ def test_node_is_a_child_with_its_own_session_and_variables(tmp_path, forker):
             assert is_fork(pid) == forks
             assert os.getsid(pid) == pid
             assert node.call("CONFIG", "GET", "maxclients") == [b"maxclients", b"77"]
+            peaks_mb.append(node.peak_memory_mb())
         assert node.stop() == 0
+    assert peaks_mb[0] > peaks_mb[1] - 20, "a fork would pass limits that a new process exceeds"
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and ip")
+def test_fork_enters_the_network_namespace_of_its_command(forker):
+    with Cluster(1, network=Namespaces([1])) as cluster:
+        cluster.start()
+        pid = cluster.node(1).pid
+        assert is_fork(pid) == (forker is not None)
+        assert os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net")
 
 
 def test_node_of_up_is_a_fork_and_no_child_outlives_up(tmp_path, forker):
