@@ -78,9 +78,12 @@ def test_pipelined_reads_of_1800_mb_after_write_stay_within_memory_limit(nodes: 
     restart_all(nodes)
 
 
-def test_setrange_amplification_is_throttled(nodes: Nodes) -> None:
+@pytest.mark.soak_after_first
+@pytest.mark.parametrize("count", [50, 100])
+def test_setrange_amplification_is_throttled(nodes: Nodes, count: int) -> None:
+    assert count * 15 > MAX_MEMORY_MB, "the values alone exceed the limit"
     connection = nodes.leader().connect()
-    commands = [("SETRANGE", f"k{number}", str(15 * MEBIBYTE), "x") for number in range(100)]
+    commands = [("SETRANGE", f"k{number}", str(15 * MEBIBYTE), "x") for number in range(count)]
     for _ in range(100):  # A slow disk may miss a deadline, and the command can safely be repeated.
         send_pipeline(connection, *commands)
         replies = [str(connection.reply()) for _ in commands]
