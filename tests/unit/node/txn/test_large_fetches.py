@@ -7,6 +7,8 @@ from tests.unit.node.txn.forms import multi, prepare, script
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import OVERLOADED
+from comity.node.txn.execute import fetched
+from comity.node.txn.route import pipelines
 from comity.store.commands.excerpts import FETCH, decode_fetch
 
 pytestmark = pytest.mark.slow
@@ -68,3 +70,26 @@ def test_pipeline_whose_fetches_keep_failing_runs_one_by_one(monkeypatch):
     monkeypatch.setattr(GroupProxy, "_deliver", refuse_several_keys)
     assert_pipeline_succeeds(client)
     assert refused
+
+
+@pytest.mark.parametrize(("knows_sizes", "large_reads"), [(True, 0), (False, 1)])
+def test_pipeline_does_not_spend_its_time_on_values_that_it_cannot_use(monkeypatch, knows_sizes, large_reads):
+    """A backend sends all values of a fetch before the node sees that they exceed a pipeline's limit."""
+    for module in (fetched, pipelines):
+        monkeypatch.setattr(module, "MAX_PIPELINE_FETCH_BYTES", 2 * len(VALUE) + 1000)
+    monkeypatch.setattr("comity.node.groups.external.executor.LARGE_VALUE_BYTES", 100)
+    client, values_per_read = client_with_values(f"{ENGINE} REPLICAS 1 NODES 1", NodeLimits()), []
+    if knows_sizes:
+        assert [client(f"STRLEN {key}") for key in KEYS] == [len(VALUE)] * len(KEYS)
+        client.cluster.hosts[1].router.by_name[b"far"].executor.cache.clear()
+    backend, read = client.cluster.foreign, client.cluster.foreign.snapshot
+
+    def count_values(*given):
+        rows = read(*given)
+        values_per_read.append(sum(VALUE in row.value for row in rows))
+        return rows
+
+    monkeypatch.setattr(backend, "snapshot", count_values)
+    assert_pipeline_succeeds(client)
+    assert max(values_per_read) > 0
+    assert sum(count > 2 for count in values_per_read) == large_reads

@@ -30,10 +30,13 @@ from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.groups.base import GroupHandle, RemoteGroup
+from comity.node.groups.external.replica import ExternalGroup
+from comity.node.groups.routing_table import RoutingTable
 from comity.node.runtime.errors import MAX_CHANNEL_BYTES, NO_QUORUM, TIMEOUT_PREFIXES
 from comity.node.runtime.script_errors import marked
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.revocable import max_reply_bytes
+from comity.node.txn.execute.fetched import MAX_PIPELINE_FETCH_BYTES
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import cross_shard_rejection
 from comity.node.txn.reply.order import ReplyOrder
@@ -76,6 +79,8 @@ class CombinedPipeline(msgspec.Struct, eq=False):
     """The groups of each step that has any."""
     keys: set[tuple[int, bytes]] = set()
     """The declared keys, with their database."""
+    backend_bytes: int = 0
+    """How much it is known to read of large values in an external backend."""
     has_scripts: bool = False
     fetching_scripts: int = 0
     """The number of scripts that run on fetched keys, because they use several groups or an external one."""
@@ -277,7 +282,7 @@ class PipelineCombiner(Commands):
         table = self.router.tables[connection.database]
         groups: dict[GroupHandle, None] = {}
         keys_of_step: list[bytes] = []
-        scripts = fetching_scripts = 0
+        scripts = fetching_scripts = backend_bytes = 0
         for info, args in step:
             if info.name == "publish":
                 # It runs after the commit, so it would follow the messages of later writes and scripts.
@@ -291,12 +296,19 @@ class PipelineCombiner(Commands):
                     return None
                 groups.update(dict.fromkeys(owners))
                 keys_of_step += keys
+                if any(owner.is_external for owner in groups):
+                    new_keys = [key for key in keys if (connection.database, key) not in pipeline.keys]
+                    backend_bytes += _backend_bytes(table, new_keys, info, args)
                 scripts += info.runs_script
                 fetching_scripts += info.runs_script and not _runs_on_replica(set(owners))
+        # A backend would send all the values before their size counts, and that time is the first command's.
+        if pipeline.backend_bytes + backend_bytes > MAX_PIPELINE_FETCH_BYTES:
+            return None
         is_new = groups and groups != pipeline.groups
         if is_new and (pipeline.groups or not all(self._accepts(connection, group) for group in groups)):
             return None
         pipeline.keys.update([(connection.database, key) for key in keys_of_step])
+        pipeline.backend_bytes += backend_bytes
         pipeline.has_scripts |= scripts > 0
         pipeline.fetching_scripts += fetching_scripts
         pipeline.steps.append(step)
@@ -409,6 +421,15 @@ class PipelineCombiner(Commands):
 def _runs_on_replica(groups: Collection[GroupHandle]) -> bool:
     """Return whether a script that uses these groups runs on a replica, and not on fetched keys."""
     return len(groups) == 1 and not next(iter(groups)).is_external
+
+
+def _backend_bytes(table: RoutingTable, keys: list[bytes], info: CommandInfo, args: list[bytes]) -> int:
+    """Return how much of these keys a command is known to read from external backends."""
+    return sum(
+        group.accessed_bytes(key, info, args)
+        for key in keys
+        if isinstance(group := table.route_key(key), ExternalGroup)
+    )
 
 
 def _is_keyed(info: CommandInfo) -> bool:
