@@ -1,6 +1,7 @@
 """The manual's usual setup: three secure nodes, `comity-outage wait`, and HAProxy or Sentinel.
 
-Five job queues use one cluster side by side, each in both ways. `pytest -rP` prints what each fault cost.
+Five job queues use one cluster side by side, in `make soak` each in both ways. `pytest -rP` prints what
+each fault cost.
 """
 
 import itertools
@@ -199,9 +200,12 @@ class Run:
 def start(cluster, port, tmp_path):
     """A function that starts the applications, and returns their `Run`."""
 
-    def start(workers, longest_s):
+    def start(workers, longest_s, balanced=LIBRARIES):
+        """Every library uses Sentinel. Those in `balanced` also use HAProxy."""
         run, durations_s = Run(cluster), (0.1, 0.3, 0.1, longest_s, 0.1, 0.2, 0.1, 0.3 * longest_s, 0.1, 0.5)
         for library, (database, way) in itertools.product(LIBRARIES, enumerate(("sentinel", "haproxy"))):
+            if way == "haproxy" and library not in balanced:
+                continue
             (directory := tmp_path / f"{library}-{way}").mkdir()
             write_sentinel_settings(directory, cluster)
             url = balancer_url(library, port, database) if way == "haproxy" else way
@@ -217,11 +221,16 @@ def start(cluster, port, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("workers", "longest_s", "restarts"),
-    [pytest.param(1, 5, 1, id="short"), pytest.param(3, 10, 6, id="full", marks=pytest.mark.soak)],
+    ("workers", "longest_s", "restarts", "balanced"),
+    [
+        pytest.param(1, 5, 1, ["rq"], id="short"),
+        pytest.param(3, 10, 6, LIBRARIES, id="full", marks=pytest.mark.soak),
+    ],
 )
-def test_restarts_and_a_short_outage_harm_no_job_and_no_worker(cluster, start, workers, longest_s, restarts):
-    run = start(workers, longest_s)
+def test_restarts_and_a_short_outage_harm_no_job_and_no_worker(
+    cluster, start, workers, longest_s, restarts, balanced
+):
+    run = start(workers, longest_s, balanced)
     for _ in range(restarts):
         assert run.busiest_node().stop() == 0
         run.recover()
