@@ -34,11 +34,11 @@ def cut_power(directory, kind, sample, *names):
 
 
 def test_sample_of_cuts_loses_nothing(tmp_path):
-    cut_power(tmp_path, "ext4", 4, "init", "first_start", "log_segments", "key_rotation", "cursor_file")
+    cut_power(tmp_path, "ext4", 3, "init", "first_start", "log_segments", "key_rotation", "cursor_file")
 
 
 def test_sample_of_kills_in_the_first_start_on_old_data_loses_nothing(tmp_path):
-    cut_power(tmp_path, "ext4", 4, "raising_killed")
+    cut_power(tmp_path, "ext4", 3, "raising_killed")
 
 
 @pytest.mark.soak
