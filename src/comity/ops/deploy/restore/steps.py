@@ -18,6 +18,7 @@ from comity.backup.errors import format_time
 from comity.backup.lineage import root_of
 from comity.backup.targets import local_path_of
 from comity.formats.keyspace_names import label_of
+from comity.formats.versions import is_too_old
 from comity.keyspaces.catalogue import DEFAULT
 from comity.ops.deploy import (
     admin_profile,
@@ -73,6 +74,7 @@ from comity.ops.node_status import NodeStatus, keyspaces_by_database
 from comity.ops.profile import has_profile
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP
 from comity.system.files import replace_file
+from comity.version import __version__
 
 # A reboot must not start a node on an empty directory. The installer enables the service again.
 _STOP = '[ ! -e "$2" ] || systemctl disable --quiet --now "$1"'
@@ -134,6 +136,11 @@ class Steps:
         if release is None:
             services.provide_programs(self.plan, self.deployment, facts, None)
             for host, each in facts.items():
+                if each.version != __version__ and is_too_old(programs.survey(host).contents.format):
+                    refuse(
+                        f"{host} has comity {each.version}, which is too old for this command; pass a newer "
+                        "wheel as --package, or use the `comity` of that release"
+                    )
                 self._check_settings(host, each.program)
             return
         for host, each in facts.items():  # The old services keep their program until they have stopped.

@@ -14,6 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from comity.cli.deploy_releases import app
+from comity.formats.versions import FLOOR
 from comity.ops.deploy import (
     admin_profile,
     agent,
@@ -41,6 +42,7 @@ from comity.ops.hosts.layout import NODE_SERVICE
 from comity.ops.hosts.nodes import current_hosts
 from comity.ops.node_status import NodeStatus
 from comity.server.pki_dir import PkiDirectory
+from comity.version import __version__
 
 TARGET = "file:///var/backups/comity"
 
@@ -62,6 +64,7 @@ class World:
     """Stands for the hosts and their cluster. The backup is on host2, and host4 is blank."""
 
     url = ""
+    version = __version__
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self.directory, self.authority = directory, (directory / "ca.crt").read_text()
@@ -127,7 +130,7 @@ class World:
             **own,
         )
         return HostFacts(
-            version="1",
+            version=self.version,
             memory_bytes=1 << 30,
             node=node if number else ServiceFacts(free_bytes=1 << 40),
             backup=ServiceFacts(installed_id="backup", **own) if name.startswith("host2") else ServiceFacts(),
@@ -314,6 +317,18 @@ def test_blank_host_gets_the_program_for_a_bucket_before_the_restore_asks(world,
         plan.run(shown.append, lambda: False, pytest.fail)
     assert len(installed) == 1
     assert "days ago) in s3://bucket/kv" in shown[-1]
+
+
+def test_restore_needs_a_package_if_the_hosts_release_precedes_the_previous_one(world, monkeypatch):
+    def plan_with(newest_format):
+        found = programs.Programs(contents=programs.Contents(world.version, newest_format))
+        monkeypatch.setattr(programs, "survey", lambda _: found)
+        return world.plan()
+
+    world.version = "0.1.0"
+    assert plan_with(FLOOR).steps
+    with pytest.raises(CommandError, match=r"0\.1\.0, which is too old .* --package"):
+        plan_with(FLOOR - 1)
 
 
 def run_until(plan, text: str) -> None:
