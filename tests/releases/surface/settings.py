@@ -26,8 +26,9 @@ def _loader():
         for module in modules()
         if any(isinstance(value, str) and value == _PREFIX for value in vars(module).values())
         for function in filter(inspect.isfunction, vars(module).values())
-        if len(inspect.signature(function).parameters) == 3
-        and _is_struct(vars(module).get(function.__annotations__.get("return")))
+        if function.__module__ == module.__name__
+        and len(inspect.signature(function).parameters) == 3
+        and _is_struct(function.__annotations__.get("return"))
     }
     assert len(found) == 1, f"expected one function that loads the settings, found {found}"
     return found.pop()
