@@ -1,5 +1,6 @@
 """The way from `comity up` to the dashboard in a real browser, and out again."""
 
+import os
 import subprocess
 from contextlib import contextmanager
 
@@ -49,8 +50,8 @@ def comity_up(data, *flags):
 
 
 def comity(url, *words, password=""):
-    command = [*COMITY, *words, "--url", url]
-    done = subprocess.run(command, input=f"{password}\n", capture_output=True, text=True, check=False)
+    options = {"input": f"{password}\n", "env": os.environ | {"COMITY_URL": url}}
+    done = subprocess.run([*COMITY, *words], capture_output=True, text=True, check=False, **options)
     assert done.returncode == 0, done.stderr
     return done
 

@@ -247,7 +247,8 @@ class DisposableProcess(ServerProcess):
         self.url, self.home = f"redis://127.0.0.1:{self.port}", directory / str(self.port)
         self.home.mkdir()
         command = [sys.executable, "-m", "comity", "serve", *map(str, flags)]
-        command += ["--backend", backend] if backend else []
+        if backend:  # With a login on its command line, a process executes itself again, and so is no fork.
+            environment = {"COMITY_BACKEND": backend, **(environment or {})}
         command += ["--redis", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{self.admin_port}"]
         super().__init__("serve", command, self.home.with_suffix(".log"), self.home, environment=environment)
         self.client = connect("127.0.0.1", self.port, TIMEOUT_S)

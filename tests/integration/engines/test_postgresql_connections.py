@@ -10,7 +10,7 @@ import pytest
 import redis
 from tests.support.pgbouncer import pgbouncer
 from tests.support.real_nodes import DisposableProcess
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_S, until
 
 from comity.protocols.engine.contract import ANY, NoConnectionLeft, Row, Space, Unavailable
 from comity.server import disposable
@@ -79,7 +79,7 @@ def test_start_outlasts_its_timeout_while_the_server_is_full(postgresql, limit, 
 @pytest.mark.parametrize("stop", ["terminate", "close stdin"])
 def test_process_that_waits_for_a_connection_stops_cleanly(postgresql, limit, tmp_path, stop):
     limit(0)
-    command = DisposableProcess(tmp_path, postgresql.url, "--stop-with-stdin").command
+    command = DisposableProcess(tmp_path, "", "--backend", postgresql.url, "--stop-with-stdin").command
     with Popen(command, cwd=tmp_path, stdin=PIPE, stdout=PIPE, stderr=STDOUT, text=True) as process:
         try:
             assert any("waiting for the backend" in line for line in process.stdout)
@@ -87,7 +87,7 @@ def test_process_that_waits_for_a_connection_stops_cleanly(postgresql, limit, tm
                 process.terminate()
             else:
                 process.stdin.close()
-            assert process.wait(10) == 0
+            assert process.wait(TIMEOUT_S) == 0
             assert "Traceback" not in process.stdout.read()
         finally:
             process.kill()
