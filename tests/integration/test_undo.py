@@ -56,9 +56,10 @@ def contents(clients: list[redis.Redis]) -> list[dict]:
     return [{key: (each.dump(key), each.pexpiretime(key)) for key in each.scan_iter()} for each in clients]
 
 
-@pytest.mark.slow
-def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
-    with backed_up(3, tmp_path, monkeypatch) as (_, port):
+@pytest.mark.soak_after_first
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch, nodes):
+    with backed_up(nodes, tmp_path, monkeypatch) as (_, port):
         clients = [redis.Redis(port=port, db=number) for number in range(3)]
         for number, client in enumerate(clients):
             client.mset({f"key:{each}": f"{number}.{each}" for each in range(100)})

@@ -13,6 +13,7 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
+from tests.support.tiers import soak_except
 from tests.support.waiting import until
 
 import comity
@@ -131,9 +132,9 @@ def comparable(result):
 @pytest.mark.parametrize(
     "options", [{}, {"single_connection_client": True}, {"protocol": 3, "near_cache": 9}]
 )
-def test_generated_calls_have_the_same_results_with_tracing(connect, options):
-    for seed in range(2):
-        assert results(connect(**options), seed, 0.7) == results(connect(**options), seed, 0)
+@pytest.mark.parametrize("seed", soak_except(range(2), 0))
+def test_generated_calls_have_the_same_results_with_tracing(connect, options, seed):
+    assert results(connect(**options), seed, 0.7) == results(connect(**options), seed, 0)
 
 
 def test_client_caching_still_applies_to_the_next_command(connect):

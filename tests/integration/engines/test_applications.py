@@ -84,7 +84,8 @@ def check_cache(queues, url):
 @pytest.mark.parametrize(
     ("libraries", "worker_nodes", "outage", "rounds"),
     [
-        pytest.param(MAIN_LIBRARIES, 1, "wait", [(signal.SIGQUIT, 0)], id="short"),
+        pytest.param(("bullmq", "django"), 1, "wait", [(signal.SIGQUIT, 0)], id="sample"),
+        pytest.param(MAIN_LIBRARIES, 1, "wait", [(signal.SIGQUIT, 0)], id="short", marks=pytest.mark.soak),
         pytest.param(
             ALL_LIBRARIES,
             2,
