@@ -29,6 +29,7 @@ from comity.server.driver import AsyncioDriver
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.ci_cases("default", "chain")
 @pytest.mark.parametrize("seed", range(len(MODES)), ids=MODES)
 def test_shard_is_copied_only_after_an_absence_beyond_the_log(seed, tmp_path, monkeypatch):
     rounds = Round(flood=2), Round(incidents=(ROTATION,), wait_s=LONG_S)

@@ -69,6 +69,7 @@ def test_table_has_every_task():
     assert tested == set(typer.main.get_command(app).commands)
 
 
+@pytest.mark.ci_cases("off-192.0.2.2", "hung-192.0.2.3", "refused-192.0.2.2", "reinstalled-192.0.2.1")
 @pytest.mark.parametrize(
     ("state", "address"), cells(*((state, SERVERS[number % 3]) for number, state in enumerate(STATES, 1)))
 )

@@ -54,10 +54,11 @@ def test_trace_is_independent_of_process_and_hash_seed(seed: int, nodes: int) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [(5,), pytest.param(range(30), marks=pytest.mark.soak)])
-def test_generated_trace_is_independent_of_process_and_hash_seed(seeds: Sequence[int]) -> None:
-    plans = ({}, {"feeds": True, "searches": True, "duration_ms": 3000})
-    cases = [({"only": "generated", **plan}, seed) for plan in plans for seed in seeds]
+@pytest.mark.soak_after_first
+@pytest.mark.parametrize("seeds", [(5,), range(30)])
+@pytest.mark.parametrize("plan", [{"feeds": True, "searches": True, "duration_ms": 3000}, {}])
+def test_generated_trace_is_independent_of_process_and_hash_seed(plan, seeds: Sequence[int]) -> None:
+    cases = [({"only": "generated", **plan}, seed) for seed in seeds]
     assert run_with("1", cases) == run_with("2", cases)
 
 

@@ -15,7 +15,7 @@ from comity.blocks import SimulatedCluster
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/reference/test-evidence.md"
 SEEDS = range(1, 51)
-IN_CI = 4
+IN_CI = 2
 ROWS = {
     services.with_fastapi: "{FastAPI}, {uvicorn} and {httpx}",
     services.with_aiohttp: "{aiohttp}",

@@ -84,6 +84,7 @@ def test_measurement_run_is_deterministic() -> None:
     assert run(plan, 3) == run(plan, 3)
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("victim", [1, 2, 3])
 def test_paxos_stays_available_when_any_one_node_is_killed(victim: int) -> None:
     """The longest interruption is at most a tenth of the request deadline."""

@@ -13,6 +13,7 @@ SEEDS = [
 ]
 
 
+@pytest.mark.ci_cases("0", "242")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_repeated_migrations_under_faults_cause_no_violation(seed: int) -> None:
     result = run_case(case_with_migrations(seed))

@@ -26,6 +26,7 @@ def test_process_that_is_still_importing_fails_no_call_of_the_others(seed):
     Life(seed).run(["slow_import"])
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize("seed", [n if n < 3 else pytest.param(n, marks=pytest.mark.soak) for n in range(60)])
 def test_call_that_ends_every_copy_that_runs_it_is_left_out(seed, caplog):
     Life(seed).run(["bad_call"])
@@ -37,6 +38,7 @@ def test_caller_that_returns_after_its_removal_learns_the_true_outcome(seed):
     Life(seed).run(["absent_caller"])
 
 
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("episode", ["faulty_everywhere", "rename_field"])
 @pytest.mark.parametrize("stock", [0, 600])
 @pytest.mark.parametrize("seed", [n if n < 2 else pytest.param(n, marks=pytest.mark.soak) for n in range(20)])

@@ -141,6 +141,7 @@ def simulate(seed):
     return events
 
 
+@pytest.mark.soak_after_first
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 200))]
 )

@@ -1,14 +1,13 @@
 """A sample of the randomized simulation campaign: all fault kinds, no violation, full recovery."""
 
 import pytest
+from tests.support.tiers import soak_except
 
 from comity.simulator.campaign import Plan, Summary, run_seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "first", [0, 5, *(pytest.param(first, marks=pytest.mark.soak) for first in range(10, 40, 5))]
-)
+@pytest.mark.parametrize("first", soak_except(range(0, 40, 5), 0))
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_sampled_seeds_find_no_violation(nodes: int, first: int) -> None:
     # Each cluster size uses its own seeds, to cover more schedules.

@@ -18,7 +18,7 @@ REGRESSION_SEEDS = [
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(0, marks=pytest.mark.smoke), 1, pytest.param(2, marks=pytest.mark.soak)]
+    "seed", [pytest.param(seed, marks=pytest.mark.soak if seed else pytest.mark.smoke) for seed in range(3)]
 )
 @pytest.mark.parametrize("kind", [*TRIALS, "engine"])
 def test_first_seeds_of_each_mode_find_no_violation(kind: str, seed: int) -> None:
