@@ -13,7 +13,7 @@ from comity_selftest.model.server import Model, Request, Rules
 INDEX = CreateIndex("first", prefixes=("h",))
 SMALL = Search("first", Between("0", "(5"), returned=())
 ONE, UNKNOWN = resp.integer(1), b"-Unknown index name\r\n"
-RULES = Rules(1000, 1100, {}, False, frozenset(), {})
+RULES = Rules(1000, 1100, {}, False, {})
 
 Sent = tuple[Step, bytes, int, int]
 """A step of one command, its reply, and the times of both."""

@@ -27,7 +27,7 @@ def fits(clients: list[list[Sent]], after: dict[str, str], *causes: str, **patie
         for number, sent in enumerate(clients)
     ]
     data = {(0, key.encode()): Stored(value.encode()) for key, value in after.items()}
-    rules = Rules(1000, 1100, {}, False, frozenset(), {}, frozenset(causes))
+    rules = Rules(1000, 1100, {}, False, {}, frozenset(causes))
     history = RoundHistory(
         0, connections, {}, data, rules, lambda key: key if allowed.SHARDS in causes else 0
     )
@@ -172,7 +172,7 @@ def test_unknown_write_may_reach_a_wrong_key_through_another(monkeypatch: pytest
 
 @pytest.mark.parametrize(("start_ms", "replies"), [(1000, [1]), (1950, [1, 0]), (3000, [0])])
 def test_hash_expires_with_its_last_field_during_or_before_a_round(start_ms: int, replies: list[int]) -> None:
-    model, rules = Model(), Rules(1000, 1100, {}, False, frozenset(), {})
+    model, rules = Model(), Rules(1000, 1100, {}, False, {})
     commands = [b"HSET h a 1".split(), b"HPEXPIREAT h 2000 FIELDS 1 a".split()]
     data = next(model.outcomes(Request(commands, is_transaction=True), {}, rules)).writes
     later = rules._replace(earliest_ms=start_ms, latest_ms=start_ms + 100)
