@@ -38,8 +38,11 @@ def test_position_gives_role_and_neighbours_in_view() -> None:
 
 
 def test_lease_wait_allows_for_worst_case_clock_drift() -> None:
-    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=0).longest_lease_ns == 600_000_000
-    assert ChainOptions(lease_ns=600_000_000, clock_drift_ppm=200_000).longest_lease_ns == 900_000_000
+    assert ChainOptions(reads="lease", lease_ns=600_000_000, clock_drift_ppm=0).lease_wait_ns == 600_000_000
+    assert (
+        ChainOptions(reads="lease", lease_ns=600_000_000, clock_drift_ppm=200_000).lease_wait_ns
+        == 900_000_000
+    )
     assert ChainOptions().lease_wait_ns == 0
 
 

@@ -446,7 +446,7 @@ def test_new_view_commits_only_after_lease_of_removed_node_expires() -> None:
         cluster.run(MS)
     fence_ns = cluster[2].leases.fence_ns
     assert cluster.clock(cluster.nodes[2]) >= fence_ns
-    assert fence_ns == cluster[2].leases.grants_given_ns[3] + ChainOptions().longest_lease_ns
+    assert fence_ns == cluster[2].leases.grants_given_ns[3] + ChainOptions(reads="lease").lease_wait_ns
 
 
 def test_removing_long_dead_node_needs_no_lease_wait() -> None:
@@ -463,7 +463,10 @@ def test_restarted_node_waits_out_a_full_lease_period() -> None:
     cluster = idle_chain(2)
     cluster.crash(1)
     cluster.restart(1)
-    assert cluster[1].leases.fence_ns == cluster.clock(cluster.nodes[1]) + ChainOptions().longest_lease_ns
+    assert (
+        cluster[1].leases.fence_ns
+        == cluster.clock(cluster.nodes[1]) + ChainOptions(reads="lease").lease_wait_ns
+    )
 
 
 def test_lease_requires_grant_from_every_other_node() -> None:
