@@ -21,6 +21,7 @@ if ROOT not in sys.path:
 
 pytest_plugins = [
     "pytester",
+    "tests.collection_order",
     "tests.cpu_times",
     "tests.forks",
     "tests.isolation",
