@@ -192,7 +192,6 @@ def test_snapshot_resumes_after_lost_replies() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_many_groups_share_round_trips(mode: str) -> None:
     created = [("KEYSPACE", "CREATE", f"k{n}", "REPLICATION", mode, "REPLICAS", 1) for n in range(32)]

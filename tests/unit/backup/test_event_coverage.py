@@ -51,7 +51,6 @@ def test_gap_in_one_log_is_reported_for_each_database_that_it_holds_back(
     assert exact_databases(backup, 0, 1, 2) == exact
 
 
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_flush_at_each_step_of_a_new_backup_is_exact_or_reported(mode):
     outcomes = []

@@ -67,7 +67,6 @@ def test_field_ttl_makes_the_file_specific_to_its_flavor(backup, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["chain", "quorum"])
 def test_export_takes_no_changes_away_from_a_running_backup(backup, tmp_path, mode):
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", mode)

@@ -100,7 +100,6 @@ def test_further_generated_flushes(mode, seed, monkeypatch):
     run_workload(mode, seed, monkeypatch)
 
 
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_write_that_a_running_flush_deletes_keeps_its_event(mode, monkeypatch):
     cluster = started(3, RecordingCluster)
@@ -117,7 +116,6 @@ def test_write_that_a_running_flush_deletes_keeps_its_event(mode, monkeypatch):
     assert outcomes - {(1, 1)} == {(0, 1), (1, 0)}
 
 
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_restart_hides_no_write(mode):
     cluster = started(1, RecordingCluster)

@@ -45,7 +45,6 @@ def test_scan_of_a_shard_leaves_no_rows_in_its_cache() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("replication", ["raft", "gossip"])
 def test_load_waits_for_the_flush_at_the_unflushed_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replication: str

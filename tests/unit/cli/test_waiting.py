@@ -144,7 +144,7 @@ def test_status_rejects_options_that_would_have_no_effect(site, options):
     assert site.run(f"status {options}")[0] == 2
 
 
-@pytest.mark.soak_after_first
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
 def test_keyspace_wait_ignores_a_down_node_and_a_stuck_keyspace(site, mode):
     for name in "jk":

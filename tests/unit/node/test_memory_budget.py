@@ -35,7 +35,6 @@ def cached_keys(host):
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "quorum"])
 def test_shards_share_the_limit_and_a_busy_one_takes_what_idle_ones_leave(mode):
     host, client = node_with_keyspaces(f"REPLICATION {mode}")

@@ -47,7 +47,7 @@ def assert_expiry_works(cluster, node, prefix=""):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("chain", "paxos")
+@pytest.mark.ci_cases("chain", "quorum", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_one_wrong_clock_changes_no_ttl_and_loses_no_later_write(offsets, mode):
     cluster = Cluster()

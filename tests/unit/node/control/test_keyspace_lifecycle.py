@@ -65,7 +65,6 @@ def test_unwritten_records_of_a_dropped_keyspace_pin_no_wal_segment() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "gossip"])
 def test_a_crash_right_after_a_drop_leaves_nothing_behind(kind: str) -> None:
     cluster = Cluster(1, bounds=SMALL)

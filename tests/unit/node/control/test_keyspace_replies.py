@@ -84,7 +84,6 @@ def test_keyspace_is_not_reopened_after_its_drop_is_acknowledged() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_frozen_drop_stays_frozen_when_its_worker_dies(mode: str) -> None:
     cluster = SlowCluster()

@@ -45,7 +45,6 @@ def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "gossip"])
 def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     db = cache(mode, 2)

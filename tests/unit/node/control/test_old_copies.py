@@ -151,7 +151,7 @@ def test_whole_cluster_starts_from_copies_of_different_ages_with_the_newest_data
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("30", "31")
+@pytest.mark.ci_cases("37", "38")  # In these orders of handshakes, an outdated refusal could count.
 @pytest.mark.parametrize("seed", range(30, 40))
 def test_single_copy_is_refused_just_after_copies_were_accepted(seed):
     cluster, copies = Machines(), {}

@@ -50,7 +50,7 @@ class Site(Cluster):
         self.settle()
 
 
-@pytest.mark.ci_cases("engine URL simulated://backend")
+@pytest.mark.ci_cases("engine URL simulated://backend", "quorum OPTION r 1 OPTION w 1")
 @pytest.mark.parametrize("mode", [*MODES, ENGINE])
 def test_lone_node_serves_and_its_writes_reach_the_others(mode: str) -> None:
     site = Site().create(mode)

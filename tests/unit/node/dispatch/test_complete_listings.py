@@ -83,7 +83,6 @@ def test_dbsize_counts_each_key_once_while_the_source_of_a_migration_still_has_i
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("engine URL simulated://engine")
 @pytest.mark.parametrize("mode", ["quorum", BACKEND])
 def test_dbsize_without_a_log_is_exact_for_many_keys(monkeypatch, mode):
     monkeypatch.setattr(SimulatedEngine, "answer_rows", 99)  # Each of its replies sorts all rows.
@@ -95,7 +94,6 @@ def test_dbsize_without_a_log_is_exact_for_many_keys(monkeypatch, mode):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("engine URL simulated://engine")
 @pytest.mark.parametrize("mode", ["raft", "paxos", BACKEND])
 def test_info_counts_the_keys_of_other_nodes_and_does_not_wait_for_them(mode):
     cluster = started(3, BackendCluster)

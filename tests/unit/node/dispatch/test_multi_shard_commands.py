@@ -186,7 +186,6 @@ def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> N
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: str) -> None:
     cluster = sharded(kind)
@@ -235,7 +234,6 @@ def test_connection_closes_while_large_reads_are_in_flight(
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
     cluster = sharded(kind)

@@ -106,7 +106,6 @@ def test_large_values_created_by_many_clients_are_throttled() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("quorum")
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_repeated_reads_of_a_large_value_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)

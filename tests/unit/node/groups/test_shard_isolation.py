@@ -111,7 +111,7 @@ def test_requests_in_flight_leave_a_replica_that_is_cut_off():
     assert {text: client.receive(within_ms=2) for text, client in clients.items()} == requests
 
 
-@pytest.mark.soak_after_first
+@pytest.mark.ci_cases("raft", "quorum")
 @pytest.mark.parametrize("mode", ["raft", "paxos", "quorum"])
 def test_new_requests_avoid_a_replica_that_is_cut_off(mode):
     cluster, _ = cut_off_replica(mode)

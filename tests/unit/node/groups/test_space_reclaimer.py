@@ -109,7 +109,6 @@ def test_deleting_half_of_the_keys_and_then_the_keyspace_frees_their_space(
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: Cluster, mode: str) -> None:
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 1)

@@ -165,7 +165,7 @@ def test_idle_cluster_is_ready_soon_after_a_cold_start_and_with_a_node_that_stor
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
+@pytest.mark.ci_cases("raft", "gossip")
 @pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
 def test_shard_without_its_other_replica_keeps_no_node_unready(mode):
     cluster = started(Cluster(), f"KEYSPACE CREATE k REPLICATION {mode} REPLICAS 2 NODES 2,3")

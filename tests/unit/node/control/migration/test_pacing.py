@@ -124,7 +124,6 @@ def test_new_controller_waits_for_the_report_of_a_worker(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-@pytest.mark.soak_after_first
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_migration_starts_again_when_its_backlog_overflows(
     monkeypatch: pytest.MonkeyPatch, mode: str

@@ -212,7 +212,6 @@ def test_loading_a_snapshot_marks_blocked_keys_as_ready() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("chain")
 @pytest.mark.parametrize("replication", ["paxos", "chain"])
 def test_blocking_works_in_paxos_and_chain_keyspaces(replication: str) -> None:
     cluster = settled_cluster(Cluster(4))
