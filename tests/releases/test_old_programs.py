@@ -193,7 +193,7 @@ def test_recording_fragments_record_one_operation_each():
 def test_pytest_fragment_passes_with_the_plugin():
     context = "import pytest\nfrom comity.checkers import Method\n"
     context += "class connect(dict):\n    set = dict.__setitem__\n"
-    context += "METHODS = {'get': Method('read'), 'set': Method('write')}\n"
+    context += "METHODS = {'get': Method('read'), 'set': Method('write', value=1)}\n"
     assert_passes_under_pytest(context + block("history-checker#3"))
 
 
