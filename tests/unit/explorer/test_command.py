@@ -1,5 +1,6 @@
 """`comity explore` on built-in models, model files and real protocol implementations."""
 
+import gc
 import json
 import re
 from collections.abc import Callable
@@ -29,6 +30,10 @@ SHORTEST = [
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
+    # Each search begins with a full collection, which would walk all that earlier tests have left or thawed.
+    gc.collect()
+    gc.freeze()
+
     def ran(text: str) -> tuple[object, Any]:
         with pytest.raises(SystemExit) as ended:
             main(["explore", "--memory", "100000", *text.split()])
