@@ -140,7 +140,7 @@ def test_unknown_user_and_wrong_password_get_same_reply(cluster: AclCluster) -> 
 @pytest.mark.slow
 def test_concurrent_password_checks_are_limited(cluster: AclCluster) -> None:
     """Clients start many expensive password checks at once. The node runs a few and rejects the rest."""
-    cluster.run_ok(1, "ACL", "SETUSER", "ann", "on", argon2_hash("right"), "+@all", "~*")
+    cluster.run_ok(1, "ACL", "SETUSER", "ann", "on", CHEAP_HASH, "+@all", "~*")
     host, begun = cluster.hosts[1], []
     host.context.offload = lambda work, then: begun.append((work, then))  # type: ignore[method-assign]
     for number in range(60):

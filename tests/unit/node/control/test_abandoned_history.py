@@ -20,6 +20,14 @@ HISTORIES = ("keyspace", "both", "restarts")
 """What is abandoned: writes to the keyspace; also writes to the metadata group; also three terms."""
 CASES = list(product(ALL_MODES, HISTORIES, (1, 30), ("logged", "flushed", "compacted"), (False, True)))
 SAMPLE = Random(0).sample(CASES, 24)
+CASE_BY_RULE = {
+    (CommittedTerms, "are_missing_from"): ("raft", "restarts", 30, "compacted", False),
+    (acceptance, "_knows_two_histories"): ("raft", "restarts", 30, "compacted", False),
+    (DurableLog, "check_compacted"): ("raft", "both", 1, "compacted", False),
+    (RaftFollower, "may_read_at"): ("chain", "restarts", 1, "compacted", True),
+    (RaftLeader, "keep_probing"): ("chain", "restarts", 1, "compacted", True),
+}
+"""The case that fails without each rule. It must pass with all of them."""
 
 
 class Supervised(RestoredMachines):
@@ -113,24 +121,19 @@ def check_return(mode, history, writes, state, has_leader):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "case", [*SAMPLE[:10], *(pytest.param(it, marks=pytest.mark.soak) for it in SAMPLE[10:])], ids=str
+    "case",
+    [
+        pytest.param(case, marks=() if case in (*CASE_BY_RULE.values(), *SAMPLE[:5]) else pytest.mark.soak)
+        for case in dict.fromkeys([*SAMPLE, *CASE_BY_RULE.values()])
+    ],
+    ids=str,
 )
 def test_returning_voter_gives_no_false_reply_and_the_new_writes_stay(case):
     check_return(*case)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("owner", "rule", "case"),
-    [
-        (CommittedTerms, "are_missing_from", ("raft", "restarts", 30, "compacted", False)),
-        (acceptance, "_knows_two_histories", ("raft", "restarts", 30, "compacted", False)),
-        (DurableLog, "check_compacted", ("raft", "both", 1, "compacted", False)),
-        (RaftFollower, "may_read_at", ("chain", "restarts", 1, "compacted", True)),
-        (RaftLeader, "keep_probing", ("chain", "restarts", 1, "compacted", True)),
-    ],
-)
-def test_return_goes_wrong_without_each_rule(owner, rule, case):
-    check_return(*case)
+@pytest.mark.parametrize(("owner", "rule"), CASE_BY_RULE)
+def test_return_goes_wrong_without_each_rule(owner, rule):
     with patch.object(owner, rule, return_value=rule == "may_read_at"), pytest.raises(AssertionError):
-        check_return(*case)
+        check_return(*CASE_BY_RULE[owner, rule])

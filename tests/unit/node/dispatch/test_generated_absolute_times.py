@@ -144,7 +144,7 @@ def check_rejections(site, role, forms=FORMS):
             if form[0] == "XCLAIM" and "script" in path and (role == "gateway" or "two" in path):
                 continue  # It runs on fetched keys at the corrected time, and sets no expiry time.
             applied = site.applied()
-            replies = client.pipeline(*pipeline)
+            replies = client.pipeline(*pipeline, within_ms=200)  # An unchecked script retries all that time.
             rejected = [each for each in replies if isinstance(each, str) and REMEDY in each]
             assert len(rejected) == max(1, pipeline.count(words)), (
                 f"{words} is not rejected: {path}, {replies}"
