@@ -72,9 +72,10 @@ def has_read(history):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["--whole", "--by-key"])
-def test_nil_read_is_asked_for_exactly_if_its_two_meanings_give_different_verdicts(check, mode):
+@pytest.mark.parametrize("seeds", [16, pytest.param(40, marks=pytest.mark.soak)])
+def test_nil_read_is_asked_for_exactly_if_its_two_meanings_give_different_verdicts(check, mode, seeds):
     codes = set()
-    for seed in range(40):
+    for seed in range(seeds):
         history = random_history(seed)
         lines, options = edn(history), (mode, "--model", "linearizable")
         strict = 4 if not has_read(history) else 0 if holds(history, "linearizable") else 1
@@ -88,9 +89,10 @@ def test_nil_read_is_asked_for_exactly_if_its_two_meanings_give_different_verdic
 
 
 @pytest.mark.slow
-def test_joined_logs_get_the_verdict_of_their_times_or_none(check):
+@pytest.mark.parametrize("seeds", [16, pytest.param(40, marks=pytest.mark.soak)])
+def test_joined_logs_get_the_verdict_of_their_times_or_none(check, seeds):
     codes = set()
-    for seed in range(40):
+    for seed in range(seeds):
         history = random_history(seed)
         processes = history.all_processes()
         random.Random(seed).shuffle(processes)

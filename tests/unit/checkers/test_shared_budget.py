@@ -69,6 +69,7 @@ def test_parallel_check_does_not_wait_for_hard_key_after_violation() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak_combinations
 @pytest.mark.parametrize("unknown", [0.0, 0.1])
 @pytest.mark.parametrize("corruption", [0.0, 1.0])
 def test_twenty_concurrent_appenders_need_little_search(unknown: float, corruption: float) -> None:

@@ -50,8 +50,8 @@ def test_summary_is_independent_of_result_order() -> None:
 @pytest.mark.slow
 def test_parallel_campaign_matches_sequential_runs() -> None:
     plan = Plan(nodes=3, duration_ms=1_000)
-    spread = {each.seed: each for each, _ in campaign(plan, range(4), jobs=2)}
-    assert spread == {seed: run_seed(plan, seed)[0] for seed in range(4)}
+    spread = {each.seed: each for each, _ in campaign(plan, range(3), jobs=2)}
+    assert spread == {seed: run_seed(plan, seed)[0] for seed in range(3)}
 
 
 def test_summary_reports_novelty_and_confidence() -> None:

@@ -92,11 +92,12 @@ def generate_call(rng):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quick_steps", [-1, 60, lua.QUICK_PATTERN_STEPS])
-def test_generated_patterns_match_as_in_lua(monkeypatch, quick_steps):
+@pytest.mark.parametrize("count", [1500, pytest.param(4000, marks=pytest.mark.soak)])
+def test_generated_patterns_match_as_in_lua(monkeypatch, quick_steps, count):
     monkeypatch.setattr(lua, "QUICK_PATTERN_STEPS", quick_steps)
     rng, interpreter, reference = random.Random(quick_steps), Lua(print), lua51.LuaRuntime(encoding=None)
     expect = reference.eval("function(code, ...) ARGV = {...} return loadstring(code, '@user_script')() end")
-    for _ in range(4000):
+    for _ in range(count):
         script = DESCRIBE % generate_call(rng)
         pattern = rng.choice([b"", b"", b"^"]) + generate_pattern(rng) + rng.choice([b"", b"", b"$"])
         alphabet = rng.choice([b"ab", b"aab()", b"aabbc1 .()]^$%-\0\xff"])

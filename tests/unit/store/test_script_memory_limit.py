@@ -160,6 +160,7 @@ def traced(function):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("nested")
 @pytest.mark.parametrize("outer", [b"", b"*2\r\n:0\r\n"], ids=["flat", "nested"])
 @alone
 def test_reply_that_does_not_fit_is_not_built_in_python_either(outer):

@@ -345,13 +345,14 @@ def test_read_only_transaction_writes_no_log_entry(node: int) -> None:
 
 
 @pytest.mark.slow
-def test_read_only_transaction_never_sees_a_partial_transaction() -> None:
+@pytest.mark.parametrize("rounds", [50, pytest.param(150, marks=pytest.mark.soak)])
+def test_read_only_transaction_never_sees_a_partial_transaction(rounds: int) -> None:
     cluster = cluster_of(*NAMES)
     assert call_each(cluster, ("MSET", "a:x", 50, "b:x", 50)) == OK
     writers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
     readers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
     seen = b""
-    for _ in range(150):
+    for _ in range(rounds):
         for node, connection in writers:
             cluster.send(node, connection, *multi(("DECRBY", "a:x", node), ("INCRBY", "b:x", node)))
         for node, connection in readers:
@@ -361,7 +362,7 @@ def test_read_only_transaction_never_sees_a_partial_transaction() -> None:
     cluster.run(1000)
     seen += b"".join(cluster.received(node, connection) for node, connection in readers)
     totals = [int(left.split(b"\r\n")[1]) + int(left.split(b"\r\n")[3]) for left in seen.split(b"*2\r\n")[1:]]
-    assert len(totals) == 450
+    assert len(totals) == 3 * rounds
     assert set(totals) == {100}
 
 

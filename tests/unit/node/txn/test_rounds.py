@@ -145,6 +145,7 @@ def test_watchers_share_a_commit_and_each_gets_its_own_result(node):
     assert admin(["MGET", *PAIR]) == [b"10", b"10"]
 
 
+@pytest.mark.ci_cases("its coordinator", "a gateway")
 @pytest.mark.parametrize("node", [1, 2, 4], ids=["its coordinator", "a replica", "a gateway"])
 def test_transaction_that_waits_for_a_stuck_key_leaves_its_other_keys_to_others(node):
     cluster = sharded(5, "NODES 1,2,3")

@@ -6,6 +6,7 @@ import random
 import pytest
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import SMALL, START_MS
+from tests.support.tiers import soak_except
 
 from comity.store.errors import CommandError
 from comity.store.limits import StoreLimits
@@ -110,9 +111,7 @@ def compare(rng, reference, subject, seen_ceilings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.soak) for n in range(4, 60))]
-)
+@pytest.mark.parametrize("seed", soak_except(range(60), 0, 7))
 def test_hits_are_those_of_scoring_every_match_before_during_and_after_an_upgrade(
     seed, monkeypatch, seen_ceilings
 ):

@@ -260,7 +260,8 @@ def test_search_withstands_other_searches_and_cancellation_between_its_steps(see
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
-def test_threads_see_their_own_vectors_while_the_loop_writes() -> None:
+@pytest.mark.parametrize("writes", [200, pytest.param(600, marks=pytest.mark.soak)])
+def test_threads_see_their_own_vectors_while_the_loop_writes(writes: int) -> None:
     rng, shard = random.Random(0), Shard(PLAIN)
     shard.cache.allow_threads(threading.Lock())
     interval_s = sys.getswitchinterval()
@@ -268,13 +269,13 @@ def test_threads_see_their_own_vectors_while_the_loop_writes() -> None:
     try:
         with ThreadPoolExecutor(2) as pool:
             running = []
-            for number in range(600):
+            for number in range(writes):
                 shard.write(random_changes(PLAIN, rng, rng.choice([1, 5, 40])))
                 view, held = shard.view(), dict(shard.expected)
                 running.append((view, pool.submit(check_search, view, PLAIN, held, random.Random(number))))
                 if number % 7 == 0:
                     shard.replica.flush()
-                while len(running) > (3 if number < 599 else 0):
+                while len(running) > (3 if number < writes - 1 else 0):
                     view, search = running.pop(0)
                     search.result()
                     view.close()
