@@ -78,10 +78,14 @@ def _identity(value):
 
 def _snapshot():
     """Return every function of the loaded modules and their classes, and the interpreter's settings."""
-    found = {}
+    found, seen_classes = {}, set()
     for module_name, module in list(sys.modules.items()):
         members = dict(getattr(module, "__dict__", {}))
-        classes = {name: dict(vars(each)) for name, each in members.items() if issubclass(type(each), type)}
+        classes = {}
+        for name, each in members.items():
+            if issubclass(type(each), type) and id(each) not in seen_classes:  # Many modules import a class.
+                seen_classes.add(id(each))
+                classes[name] = dict(vars(each))
         for owner, attributes in {"": members, **classes}.items():
             for name, value in attributes.items():
                 if callable(value) or type(value) in (classmethod, staticmethod, property):
@@ -133,7 +137,7 @@ def test_nothing_stays_replaced_after_a_run(ending):
     async def main(cluster):
         cluster.start(service)
         await asyncio.sleep(1)
-        during.update(during or _snapshot())
+        during.update(time=_identity(time.time), uuid1=_identity(uuid.uuid1))
         asyncio.get_running_loop().call_soon(ENDINGS[ending])
         await asyncio.sleep(100 if ending == "timeout" else 1)
 
@@ -143,6 +147,6 @@ def test_nothing_stays_replaced_after_a_run(ending):
     with nullcontext() if ending == "return" else pytest.raises(errors):
         run(main)
     after = _snapshot()
-    assert during["time", "", "time"] != before["time", "", "time"]
-    assert during["uuid", "", "uuid1"] != before["uuid", "", "uuid1"]
+    assert during["time"] != before["time", "", "time"]
+    assert during["uuid1"] != before["uuid", "", "uuid1"]
     assert [key for key in before | after if before.get(key) != after.get(key)] == []
