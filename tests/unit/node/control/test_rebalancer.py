@@ -28,9 +28,9 @@ def run_load(cluster: Cluster, slow: int, milliseconds: int) -> None:
         share = 90 if node == slow else 10
         host.reconciler.load_meter.cpu_time_ns = lambda share=share: cluster.now_ns * share // 100  # type: ignore[misc]
     connection = cluster.connect(1)
-    for number in range(milliseconds // 100):
-        cluster.send(1, connection, *(("SET", f"k:{key}", number) for key in range(20)))
-        cluster.run(100)
+    for number in range(milliseconds // 300):
+        cluster.send(1, connection, *(("SET", f"k:{key}", number) for key in range(20) for _ in range(3)))
+        cluster.run(300)
         cluster.received(1, connection)
 
 

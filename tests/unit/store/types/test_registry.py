@@ -48,19 +48,23 @@ def type_tests(code):
             yield from (node.lineno for each in node.names if each.name in KIND_CONSTANTS)
         elif isinstance(node, ast.Attribute) and node.attr in KIND_CONSTANTS:
             yield from [node.lineno] * (ast.unparse(node.value) == "value")
-        elif isinstance(node, ast.Compare) and ".group" not in ast.unparse(node.left):
+        elif isinstance(node, ast.Compare):
             operands = [
                 part for each in (node.left, *node.comparators) for part in getattr(each, "elts", [each])
             ]
-            if ast.unparse(node.left).endswith("kind.number"):
+            if not any(isinstance(each, ast.Constant) for each in operands):
+                continue
+            if ".group" in (left := ast.unparse(node.left)):
+                continue
+            if left.endswith("kind.number"):
                 yield from (node.lineno for each in operands if isinstance(each, ast.Constant))
         elif isinstance(node, ast.Dict):
             operands = node.keys
         elif isinstance(node, ast.Subscript | ast.MatchValue):
             operands = [getattr(node, "slice", node.value)]
-        yield from (
-            each.lineno for each in operands if isinstance(each, ast.Constant) and each.value in names
-        )
+        for each in operands:
+            if isinstance(each, ast.Constant) and each.value in names:
+                yield each.lineno
 
 
 @pytest.mark.slow
