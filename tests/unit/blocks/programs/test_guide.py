@@ -47,7 +47,7 @@ def test_shop_sells_its_last_item_twice_in_some_seed(tmp_path):
     assert "was the same" in report_in(output)
 
 
-@pytest.mark.parametrize("seeds", [20, pytest.param(200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [10, pytest.param(200, marks=pytest.mark.soak)])
 def test_fixed_shop_sells_its_last_item_once_in_every_seed(tmp_path, seeds):
     fixed, count = re.subn(r"    def buy\(\):\n(        .*\n)+", FIX, SHOP)
     assert count == 1

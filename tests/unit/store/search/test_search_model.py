@@ -208,9 +208,7 @@ def marked(mark, seeds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [0, *marked(pytest.mark.slow, [1, 3]), *marked(pytest.mark.soak, range(4, 40))]
-)
+@pytest.mark.parametrize("seed", [0, *marked(pytest.mark.slow, [1]), *marked(pytest.mark.soak, range(3, 40))])
 def test_search_gives_the_result_of_a_full_scan(seed):
     rng = random.Random(seed)
     world = World(rng, "JSON" if seed % 3 == 1 else "HASH", [1, 3])
