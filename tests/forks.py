@@ -8,6 +8,7 @@ tests of real processes, and only on Linux.
 
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 from tests.support.forker import Forker
@@ -27,7 +28,11 @@ def pytest_configure(config):
 def pytest_runtest_protocol(item):
     markers = {marker.name for marker in item.iter_markers()}
     is_wanted = markers >= {"slow", "processes"} and not markers & {"no_forks", "soak"}
-    with pytest.MonkeyPatch.context() as patches:
-        if is_wanted and FORKER in item.config.stash:
-            patches.setattr(subprocess, "_fork_exec", item.config.stash[FORKER].fork_exec)
+    if not (is_wanted and FORKER in item.config.stash):
         return (yield)
+    forker = item.config.stash[FORKER]
+    try:
+        with patch.object(subprocess, "_fork_exec", forker.fork_exec):
+            return (yield)
+    finally:
+        forker.close_releases()

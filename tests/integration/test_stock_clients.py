@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
 
-pytestmark = [pytest.mark.stable_leader, pytest.mark.no_forks]
+pytestmark = pytest.mark.stable_leader
 
 OK = {b"OK", "OK"}
 

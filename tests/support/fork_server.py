@@ -4,6 +4,7 @@ Standard input is a socket. A request consists of five descriptors: the command'
 with its other settings, and a pipe for the reply, which is the process ID.
 """
 
+import atexit
 import gc
 import importlib.util
 import io
@@ -14,12 +15,15 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 MODULES = (
     *("comity.cli.main", "comity.cli.serve", "comity.observe.log", "comity.ops.gateway"),
     *("comity.server.node", "comity.server.admin.routes", "comity.store.engines.rocksdb"),
+    *("comity.cli.backup", "comity.cli.export", "comity.cli.follow", "comity.cli.restore"),
     *("comity.client", "uvloop", "snowballstemmer", "redis", "rich.console", "rich.table"),
     *("pydantic.fields", "pydantic.main", "pydantic.type_adapter", "encodings.idna"),
 )
@@ -28,10 +32,12 @@ SUPERVISORS = (["up"], ["chaos"], ["demo"])
 """The commands that start nodes."""
 
 
-def preload():
+def preload(is_earlier_release):
+    """An earlier release may lack some of the modules."""
     gc.disable()
     for name in MODULES:
-        importlib.import_module(name)
+        with suppress(ModuleNotFoundError) if is_earlier_release else nullcontext():
+            importlib.import_module(name)
     importlib.import_module("comity.protocols").load()
     gc.collect()
     gc.freeze()
@@ -115,11 +121,29 @@ def stream(old, mode, is_buffered):
     return io.TextIOWrapper(file, old.encoding, old.errors, "\n", by_line, write_through=not is_buffered)
 
 
+def exit_without_teardown(code):
+    """Freeing the modules would copy the server's memory, which is half of a short command's CPU time.
+
+    Return if the teardown could matter: with other threads, or with a message or output left to deal with.
+    """
+    if threading.active_count() == 1 and isinstance(code, int):
+        atexit._run_exitfuncs()
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(code)
+
+
 if __name__ == "__main__":
-    preload()
-    _, option, program, *_ = serve()
+    preload(is_earlier_release="--earlier-release" in sys.argv)
+    _, option, program, *words = serve()
     if option == "-m":
         sys.path.insert(0, os.getcwd())
-        runpy.run_module(program, run_name="__main__", alter_sys=True)
+        try:
+            runpy.run_module(program, run_name="__main__", alter_sys=True)
+        except SystemExit as ending:
+            if program == "comity" and words[:1] != ["serve"]:  # A node must survive its teardown.
+                exit_without_teardown(ending.code)
+            raise
     else:
         runpy.run_path(program, run_name="__main__")

@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 from tests.forks import FORKER
+from tests.releases.old_sources import FORMATS, LAST_WITH_OLDER_FORMAT, environment_of
 from tests.stalls import lineages
 from tests.support.forker import SERVER
 from tests.support.local_cluster import free_base
@@ -69,6 +70,13 @@ def test_node_is_a_child_with_its_own_session_and_variables_and_the_usual_memory
             peaks_mb.append(node.peak_memory_mb())
         assert node.stop() == 0
     assert peaks_mb[0] > peaks_mb[1] - 20, "a fork would pass limits that a new process exceeds"
+
+
+def test_node_of_an_earlier_release_is_a_fork_that_runs_that_release(tmp_path, forker):
+    with running_cluster(tmp_path, environment=environment_of(LAST_WITH_OLDER_FORMAT)) as nodes:
+        (node,) = nodes.all
+        assert is_fork(node.process.pid) == (forker is not None)
+        assert node.status()["format"] == FORMATS[LAST_WITH_OLDER_FORMAT]
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and ip")
