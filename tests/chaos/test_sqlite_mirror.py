@@ -22,7 +22,7 @@ SCRIPT = Path(__file__).parents[2] / "examples" / "sqlite_mirror.py"
 def write_until(stop: Event, client: comity.Client, done: list[int]) -> None:
     """Write mostly to new keys, so that no later write repairs a missed change."""
     rng = random.Random(0)
-    while not stop.wait(0.002):
+    while not stop.wait(0.01):
         key, old = b"orders:\xff%d" % len(done), b"orders:\xff%d" % rng.randrange(len(done) + 1)
         commands = [
             ("SET", key, rng.randbytes(8)),

@@ -13,7 +13,6 @@ from tests.releases.old_sources import (
     FORMATS,
     LAST,
     LAST_WITH_OLDER_FORMAT,
-    compile_node,
     environment_of,
 )
 from tests.releases.stored_data import assert_scrub_is_clean
@@ -22,6 +21,7 @@ from tests.support.waiting import until
 from tools.fixtures import workload
 from tools.fixtures.connections import SocketConnection
 
+from comity.chaos import guarantees
 from comity.chaos.cluster import Cluster
 from comity.chaos.upgrade import unpack_release
 from comity.formats.versions import SUPPORTED
@@ -32,23 +32,29 @@ REPOSITORY = Path(__file__).parents[2]
 KEYSPACES = ["raft", "chain", "ranged"]
 
 
-def unpack_and_compile(source: str, directory: Path) -> Path:
-    package = unpack_release(source, directory)
-    compile_node(package)
-    return package
+def unpack_and_share(source: str, directory: Path) -> Path:
+    """Build and check the wheel, but run the release's shared source, which is compiled and can be forked."""
+    unpack_release(source, directory)
+    return Path(environment_of(source)["PYTHONPATH"])
 
 
 def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    """Run the command in this process, so that the nodes of this version start as forks."""
+    """Run the command in this process, so that the nodes start as forks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(REPOSITORY)
         patch.setenv("TMPDIR", str(directory))
         patch.setattr("tempfile.tempdir", str(directory))
-        patch.setattr("comity.cli.chaos.unpack_release", unpack_and_compile)
+        patch.setattr("comity.cli.chaos.unpack_release", unpack_and_share)
         return run_in_process("chaos", *options, "--history", directory / "history.jsonl")
 
 
-def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) -> None:
+@pytest.mark.soak_after_first
+@pytest.mark.parametrize("pause_s", [0.2, guarantees.MEAN_PAUSE_S], ids=["paced", "saturated"])
+def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(
+    pause_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pause is that of the dozens of clients of other levels and modes. The main load is the default."""
+    monkeypatch.setattr(guarantees, "MEAN_PAUSE_S", pause_s)
     options = ("--earlier", LAST, "--faults", "none", "--minutes", "0.05", "--seed", "1")
     done = chaos(tmp_path, *options, "--all-keyspaces", "--json")
     assert done.returncode == 0, done.stdout + done.stderr
