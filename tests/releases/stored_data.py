@@ -170,10 +170,16 @@ def assert_scrub_is_clean(nodes):
     until("all replicas agree", has_agreed, 2 * TIMEOUT_S)
 
 
-def assert_contents(nodes, expected):
-    """Every node reports exactly the expected keyspaces, keys, values and expiry times."""
+def assert_contents(nodes, expected, *, by_digest=False):
+    """Every node reports exactly the expected keyspaces, keys, values and expiry times.
+
+    With `by_digest`, only the first node reads the values, and all replicas must have the same digests.
+    """
+    if by_digest:
+        assert_replicas_agree(nodes)
     for node in nodes:
         _assert_eventually(contents.describe_keyspaces, [node], expected["keyspaces"])
+    for node in nodes[:1] if by_digest else nodes:
         _assert_eventually(contents.read_keys, [node, expected["keys"]], expected["keys"])
     _assert_eventually(contents.list_keys, [nodes, expected["keyspaces"]], sorted(expected["keys"]))
     with _without_omitted_documents(nodes[0], expected):
@@ -254,7 +260,7 @@ def assert_flushes_spare_old_keyspaces(nodes, expected, stored_format):
         wait_for("the writes", lambda: nodes[0].call("MSET", "plain", "1", "later:key", "1") == "OK")
         wait_for(flush, lambda flush=flush: nodes[0].call(flush) == "OK")
         assert nodes[0].call("EXISTS", "plain", "later:key") == 0
-        _assert_eventually(contents.read_keys, (nodes[0], kept), kept)
+    _assert_eventually(contents.read_keys, (nodes[0], kept), kept)
 
 
 def _has_later(nodes):
