@@ -1,7 +1,7 @@
 """The last release's unit tests pass against today's code, as far as they use only public names.
 
 `behaviour/selection.py` has the rule. For their cost, tests of real processes are left out, and so are slow
-tests. `make soak` runs the library's slow tests too.
+tests. A test of simulated programs runs only its first case. `make soak` runs all cases of the library.
 """
 
 import json

@@ -14,6 +14,13 @@ gc.set_threshold(50_000)
 RESULTS = {"passed": [], "failed": {}, "deselected": []}
 
 
+def pytest_itemcollected(item):
+    """Each simulation of a program walks the heap, so the further cases of such a test count as slow."""
+    is_further = hasattr(item, "callspec") and any(item.callspec.indices.values())
+    if is_further and item.nodeid.startswith("tests/unit/blocks/programs/"):
+        item.add_marker("slow")
+
+
 def pytest_deselected(items):
     RESULTS["deselected"] += [item.nodeid for item in items]
 
