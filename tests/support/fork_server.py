@@ -4,7 +4,6 @@ Standard input is a socket. A request consists of five descriptors: the command'
 with its other settings, and a pipe for the reply, which is the process ID.
 """
 
-import atexit
 import gc
 import importlib.util
 import io
@@ -15,7 +14,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -121,29 +119,11 @@ def stream(old, mode, is_buffered):
     return io.TextIOWrapper(file, old.encoding, old.errors, "\n", by_line, write_through=not is_buffered)
 
 
-def exit_without_teardown(code):
-    """Freeing the modules would copy the server's memory, which is half of a short command's CPU time.
-
-    Return if the teardown could matter: with other threads, or with a message or output left to deal with.
-    """
-    if threading.active_count() == 1 and isinstance(code, int):
-        atexit._run_exitfuncs()
-        with suppress(OSError, ValueError):
-            sys.stdout.flush()
-            sys.stderr.flush()
-            os._exit(code)
-
-
 if __name__ == "__main__":
     preload(is_earlier_release="--earlier-release" in sys.argv)
-    _, option, program, *words = serve()
+    _, option, program, *_ = serve()
     if option == "-m":
         sys.path.insert(0, os.getcwd())
-        try:
-            runpy.run_module(program, run_name="__main__", alter_sys=True)
-        except SystemExit as ending:
-            if program == "comity" and words[:1] != ["serve"]:  # A node must survive its teardown.
-                exit_without_teardown(ending.code)
-            raise
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
     else:
         runpy.run_path(program, run_name="__main__")
