@@ -9,6 +9,7 @@ from tests.support.memory_client import OK, Client, started
 from tests.support.old_logs import restart_with_this_release, running_in
 from tests.support.waiting import run_until
 
+from comity.formats.versions import FLOOR
 from comity.keyspaces import migrations
 from comity.keyspaces.spared import EARLIER_SETTING
 from comity.store.old_formats import WITH_SPARED_KEYSPACES
@@ -132,8 +133,9 @@ def test_mark_that_would_spare_nothing_is_rejected(command, error):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setting", ["no", "yes"])
-def test_raised_data_is_spared_by_the_flushes_that_have_spared_it(setting, monkeypatch):
+@pytest.mark.parametrize(("setting", "is_half_raised"), [("no", False), ("yes", False), ("no", True)])
+def test_raised_data_is_spared_by_the_flushes_that_have_spared_it(setting, is_half_raised, monkeypatch):
+    """Data is half raised if an earlier release has raised its logs, and stopped before it had a leader."""
     with running_in(WITH_SPARED_KEYSPACES - 1, monkeypatch) as formats:
         cluster = started(3, BackendCluster, formats=formats, keyspaces=("default", "static"))
         client_of(cluster, "old", "kept")
@@ -141,6 +143,9 @@ def test_raised_data_is_spared_by_the_flushes_that_have_spared_it(setting, monke
         metadata = cluster.hosts[cluster.elect()].metadata_group
         metadata.propose(replace(metadata.catalogue, settings={EARLIER_SETTING: setting}), lambda _: None)
         cluster.run(500)
+    for host in cluster.hosts.values() if is_half_raised else ():
+        host.wal.change_format(FLOOR)
+    cluster.run(100)
     restart_with_this_release(cluster)
     client, names = client_of(cluster, "new"), ["old", "static"]
     assert left_by(client, "FLUSHDB", *names, "kept", "new") == names
