@@ -34,7 +34,7 @@ EXCEPTIONS = {
     "node/assemble.py:Components._build_commands": 98,
     "node/assemble.py:Components._peer_handlers": 101,
     "node/control/migration/worker.py:MigrationWorker.__init__": 75,
-    "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 91,
+    "node/control/reconciler.py:CatalogueReconciler.adopt_catalogue": 90,
     "node/dispatch/proxy_server.py:ProxyServer._execute": 87,
     "node/runtime/context.py:NodeContext.__init__": 136,
     "node/txn/execute/replica.py:ReplicaExecutor._speculate": 83,
