@@ -101,7 +101,7 @@ CAUGHT_BY: dict[str, tuple[FaultRun, int]] = {
     "gossip-overwrites": (gossip("faults"), 0),
     "gossip-answers-before-fsync": (gossip("faults"), 2),
     "gossip-reads-before-fsync": (gossip("faults"), 1),
-    "gossip-sends-before-fsync": (gossip("faults"), 5),
+    "gossip-sends-before-fsync": (gossip("slow disks"), 38),
     "gossip-ignores-tokens": (gossip("faults"), 0),
     "gossip-stable-by-hearsay": (gossip("removals"), 5),
     "gossip-stable-alone": (gossip("bounds"), 0),

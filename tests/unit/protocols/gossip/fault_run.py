@@ -43,6 +43,7 @@ TINY = GossipOptions(
 PLANS: dict[str, dict[str, Any]] = {
     "calm": {"faults": False},
     "faults": {"sync_ms": 20, "keys": 2},
+    "slow disks": {"sync_ms": 100, "pace_ms": 10, "slow": 0, "sessions": 15, "weights": (2, 6, 3, 0)},
     "causes": {
         "slow": 0.4,
         "keys": 2,
