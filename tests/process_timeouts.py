@@ -1,6 +1,7 @@
-"""A pytest plugin that measures the timeouts of `subprocess` with a `Stopwatch`, in tests of real processes.
+"""A pytest plugin that measures the timeouts of `subprocess` with a `Stopwatch`.
 
-`subprocess.run` and its relatives use the two methods that it wraps.
+That holds for every test, because CI starves those in virtual time on purpose, and some of them start an
+interpreter. `subprocess.run` and its relatives use the two methods that it wraps.
 """
 
 import subprocess
@@ -41,9 +42,8 @@ def communicate(process, input=None, timeout=None):  # noqa: A002 - the signatur
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item):
+def pytest_runtest_protocol():
     with pytest.MonkeyPatch.context() as patches:
-        if item.get_closest_marker("processes"):
-            patches.setattr(Popen, "wait", wait)
-            patches.setattr(Popen, "communicate", communicate)
+        patches.setattr(Popen, "wait", wait)
+        patches.setattr(Popen, "communicate", communicate)
         return (yield)

@@ -1,4 +1,4 @@
-"""In a test of real processes, a stopwatch measures the timeouts of `subprocess`."""
+"""In every test, a stopwatch measures the timeouts of `subprocess`."""
 
 import subprocess
 from types import SimpleNamespace
@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from tests import process_timeouts
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
