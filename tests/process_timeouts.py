@@ -1,7 +1,7 @@
 """A pytest plugin that measures the timeouts of `subprocess` with a `Stopwatch`.
 
-That holds for every test, because CI starves those in virtual time on purpose, and some of them start an
-interpreter. `subprocess.run` and its relatives use the two methods that it wraps.
+It wraps the two methods that `subprocess.run` and its relatives use. Simulations need it too: CI runs them at
+the lowest priority, and some of them start a subprocess.
 """
 
 import subprocess
