@@ -2,7 +2,7 @@
 
 - `options.py`, `process.py`, `front.py`: the options of `comity etcd`, its process, and the assembly.
 - `wire/`: gRPC and JSON on one port.
-- `kv.py`, `ranges.py`, `leases.py`, `members.py`: the services. `errors.py` has their errors.
+- `kv.py`, `ranges.py`, `leases.py`, `members.py`, `space.py`: the services. `errors.py` has their errors.
 - `watch/`: the Watch service.
 - `health.py`, `metrics.py`: the pages for probes and for Prometheus.
 - `access.py`: logins and permissions.

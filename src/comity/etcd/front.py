@@ -16,6 +16,7 @@ from comity.etcd.members import Members, version_page
 from comity.etcd.metrics import Metrics
 from comity.etcd.options import FrontOptions
 from comity.etcd.ranges import Listings
+from comity.etcd.space import Space
 from comity.etcd.ticks import Ticker
 from comity.etcd.watch.service import Watches
 from comity.etcd.wire.calls import CallError, Service
@@ -47,8 +48,9 @@ class Front:
         leases = Leases(link, access, ticker, memory)
         values = KeyValues(link, access, ticker, memory)
         watches = Watches(link, access)
+        space = Space(link, access, members.find_leader)
         self.service = Service(
-            unary=values.methods | leases.methods | members.methods | access.methods,
+            unary=values.methods | leases.methods | members.methods | space.methods | access.methods,
             streaming={"LeaseKeepAlive": leases.keep_alive, "Watch": watches.watch},
             pages={"/version": version_page, **Health(link).pages},
             knows=access.knows,

@@ -1,4 +1,4 @@
-"""The fronts as etcd's members, from whose list clients take their endpoints. Also Status and Alarm."""
+"""The fronts as etcd's members, from whose list clients take their endpoints."""
 
 import asyncio
 import json
@@ -10,9 +10,9 @@ from typing import Any
 from aetcd.rpc import rpc_pb2 as pb
 
 from comity.etcd import errors
-from comity.etcd.access import READ, Access, needs
-from comity.etcd.link import RAFT_TERM, Link, id_of
-from comity.etcd.wire.calls import Caller, CallError, Code, Page, Unary
+from comity.etcd.access import Access, needs
+from comity.etcd.link import Link, id_of
+from comity.etcd.wire.calls import Caller, CallError, Page, Unary
 from comity.store.state.probe_keys import make_probe_key
 
 VERSION, CLUSTER_VERSION = "3.5.16", "3.5.0"
@@ -32,11 +32,7 @@ class Members:
         self._name_by_url = {self._url: self._name}
         self._keeps_all_until_s = 0.0
         """After an outage, the other fronts need some time to register again."""
-        self.methods: dict[str, Unary] = {
-            "MemberList": self._list,
-            "Status": access.guard(self._status, READ),
-            "Alarm": access.guard(self._alarm, READ),
-        }
+        self.methods: dict[str, Unary] = {"MemberList": self._list}
 
     async def register(self) -> None:
         """Add this front to the list, or keep it there."""
@@ -93,25 +89,10 @@ class Members:
                 await asyncio.wait_for(self._access.require_commands(caller, needs()), timeout_s)
         return self._access.knows(caller)
 
-    async def _status(self, request: Any) -> Any:
-        """No front leads, but tools expect that all members name one of them."""
-        info, _ = await asyncio.gather(self._link.read(b"REV.INFO", self._link.key), self._refresh())
-        revision, size_bytes = info[0], info[6]
-        return pb.StatusResponse(
-            header=self._link.header(revision),
-            version=VERSION,
-            dbSize=size_bytes,
-            dbSizeInUse=size_bytes,
-            leader=min(map(id_of, self._name_by_url)),
-            raftIndex=revision,
-            raftAppliedIndex=revision,
-            raftTerm=RAFT_TERM,
-        )
-
-    async def _alarm(self, request: Any) -> Any:
-        if request.action == pb.AlarmRequest.ACTIVATE:
-            raise CallError(Code.UNIMPLEMENTED, "comity: alarms cannot be raised; see `comity alerts`")
-        return pb.AlarmResponse(header=self._link.header(await self._link.current_revision()))
+    async def find_leader(self) -> int:
+        """Return a member's ID. No front leads, but tools expect that all members name one of them."""
+        await self._refresh()
+        return min(map(id_of, self._name_by_url))
 
 
 async def version_page(query: Mapping[str, list[str]], caller: Caller) -> Page:
