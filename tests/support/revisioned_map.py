@@ -3,7 +3,7 @@
 from tests.support.replies import parse_replies
 from tests.support.state_machines import Log, Replica
 
-from comity.store.types.revisioned.versions import STEP_NAMES
+from comity.store.types.revisioned.versions import GRACE_MS, SHARED_GRACE_MS, STEP_NAMES, RevisionedMap
 
 MANY = 2 * STEP_NAMES + 500
 
@@ -41,6 +41,14 @@ class Map:
         while self("TICK")[3]:
             count += 1
         return count
+
+    def sweep_after_grace(self):
+        self.log.now_ms += GRACE_MS + SHARED_GRACE_MS
+        return self.sweep()
+
+    def stored(self):
+        context = self.replica.machine.context
+        return RevisionedMap(context, context.cell(b"m")[0])
 
     def tick(self, elapsed_ms):
         self.log.now_ms += elapsed_ms

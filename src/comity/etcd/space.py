@@ -13,7 +13,7 @@ from comity.etcd.wire.calls import CallError, Code, Unary
 
 
 class Space:
-    """Answers Status and Alarm. `find_leader` returns the ID of the member that all fronts call the leader."""
+    """Answers Status and Alarm. `find_leader` returns the ID of the member that counts as the leader."""
 
     def __init__(self, link: Link, access: Access, find_leader: Callable[[], Awaitable[int]]) -> None:
         self._link, self._find_leader = link, find_leader

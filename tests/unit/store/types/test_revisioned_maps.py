@@ -8,7 +8,7 @@ from tests.support.revisioned_map import MANY, Map
 from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.types.revisioned import events, transactions
 from comity.store.types.revisioned.leases import MAX_STEP_MS
-from comity.store.types.revisioned.versions import STEP_NAMES
+from comity.store.types.revisioned.versions import GRACE_MS, STEP_NAMES
 from comity.store.values.rows import Rows
 
 
@@ -91,7 +91,7 @@ def test_memory_usage_follows_the_history(call):
     call("PUT b v")
     assert call.run(b"MEMORY", b"USAGE", b"m") > 200_000
     call(f"COMPACT {revision}")
-    call.sweep()
+    call.sweep_after_grace()
     assert 10_000 < call.run(b"MEMORY", b"USAGE", b"m") < 12_000
 
 
@@ -101,8 +101,34 @@ def test_compaction_keeps_all_events_of_its_own_revision(call):
     before = call("EVENTS 3")
     assert [(each[0], each[4]) for each in before[3]] == [(b"b", 1), (b"a", 0), (b"b", 0)]
     call("COMPACT 3")
-    call.sweep()
+    call.sweep_after_grace()
     assert call("EVENTS 3 PREV") == before
+
+
+def test_compaction_frees_nothing_during_its_grace_and_asks_for_no_ticks(call):
+    revision = [call("PUT a v")[0] for _ in range(5)][-1]
+    call(f"COMPACT {revision}")
+    call.log.now_ms += GRACE_MS
+    assert (call("INFO")[3], call.sweep(), call.stored().oldest_event, len(call.stored().log)) == (0, 1, 1, 5)
+    assert "REVCOMPACTED" in call("EVENTS 2")
+    assert "REVCOMPACTED" in call("RANGE a REV 2")
+    call.sweep_after_grace()
+    assert (call.stored().oldest_event, len(call.stored().log)) == (revision + 1, 1)
+
+
+def test_stream_of_compactions_is_swept_and_keeps_the_header_small(call):
+    for step in range(200):
+        call.log.now_ms += 250
+        call(f"COMPACT {(revision := call('PUT a v')[0])}")
+        call.sweep()
+        assert min(step, 40) <= revision - call.stored().oldest_event + 1 <= 50
+        assert len(call.stored().log) <= 51
+        assert len(call.stored().header.graces) <= 6
+
+
+def test_jump_allows_no_grace(call):
+    call(f"COMPACT {call.fill(3)}")
+    assert call("JUMP")[0] + 1 == call.stored().oldest_event
 
 
 # -- jumps
