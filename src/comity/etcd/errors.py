@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from comity.client.errors import DEFINITE_FAILURES, INDETERMINATE, NotDoneError, reply_code
-from comity.etcd.wire.calls import CallError, Code
+from comity.etcd.wire.calls import CallError, Code, TimedOutError
 from comity.formats import phrases
 from comity.ops.redis_connection import explain_error
 
@@ -38,8 +38,7 @@ invalid_token = _error(Code.UNAUTHENTICATED, "invalid auth token")
 permission_denied = _error(Code.PERMISSION_DENIED, "permission denied")
 no_leader = _error(Code.UNAVAILABLE, "no leader")
 """The call was not executed."""
-timed_out = _error(Code.UNAVAILABLE, "request timed out")
-"""The call may have been executed. etcd's Go client repeats only reads after this."""
+timed_out = TimedOutError
 
 _ERROR_BY_CODE = {
     "REVFUTURE": future_revision,

@@ -29,7 +29,10 @@ class Code(IntEnum):
 
 
 class CallError(Exception):
-    """Ends a call with a status. etcd's clients recognize an error by its exact message."""
+    """Ends a call with a status. etcd's clients recognize an error by its exact message.
+
+    etcd/wire/README.md lists the statuses after which a client sends a write again.
+    """
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(code, message)
@@ -38,6 +41,13 @@ class CallError(Exception):
 
     def __str__(self) -> str:
         return self.message
+
+
+class TimedOutError(CallError):
+    """The call may have been executed. No other error with the code `UNAVAILABLE` may mean that."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out")
 
 
 class Caller(NamedTuple):
@@ -111,7 +121,7 @@ PageHandler = Callable[[Mapping[str, list[str]], Caller], Awaitable[Page]]
 class Service:
     """The handlers of a port. Methods have their names in etcd's API, such as `Range` or `LeaseKeepAlive`.
 
-    A handler is cancelled when its client cancels the call, disconnects or reaches its deadline. Any other
+    A handler is cancelled when its client cancels the call, disconnects or passes its deadline. Any other
     method is refused with `UNIMPLEMENTED`.
     """
 

@@ -26,12 +26,14 @@ class ErrorCode(IntEnum):
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
+    INTERNAL_ERROR = 2
     FLOW_CONTROL_ERROR = 3
     STREAM_CLOSED = 5
     FRAME_SIZE_ERROR = 6
     REFUSED_STREAM = 7
     """The call was not executed, so clients repeat it."""
     CANCEL = 8
+    """Only clients send this. etcd's Go client would repeat the call, even a write."""
     COMPRESSION_ERROR = 9
     ENHANCE_YOUR_CALM = 11
 

@@ -1,6 +1,7 @@
 """A gRPC call on its HTTP/2 stream: the framing of its messages, and its flow control in both directions."""
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any
@@ -8,7 +9,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from comity.etcd.wire import frames, grpc_headers
-from comity.etcd.wire.calls import CallError, Code
+from comity.etcd.wire.calls import CallError, Code, TimedOutError
 from comity.etcd.wire.frames import FIRST_WINDOW, FRAME_BYTES, ErrorCode, Violation
 from comity.etcd.wire.port import Connection
 from comity.etcd.wire.running import Call, too_large
@@ -18,6 +19,12 @@ PREFIX_BYTES = 5
 """A message begins with a byte that says whether it is compressed, and with its length."""
 CALL_BYTES = 2 << 10
 """What an open call counts as in the port's memory, so that calls without data are bounded too."""
+DEADLINE_GRACE_S = 2
+"""A client ends its call at the deadline. The server does only this much later, of which the coarse clock of
+the port may take a second.
+"""
+RESENT_IF_UNAVAILABLE = ("LeaseGrant", "LeaseRevoke")
+"""The writes that etcd's Go client treats like reads."""
 
 
 class Calls:
@@ -65,13 +72,15 @@ class GrpcCall(Call):
     _trailers = b""
 
     def __init__(self, calls: Calls, stream: int, head: grpc_headers.Head) -> None:
-        super().__init__(calls.connection, *head)
+        super().__init__(calls.connection, head.method, head.caller)
         self.send_window = calls.first_window
         self._calls = calls
         self._stream = stream
         self._input = bytearray()
         self._active_s = calls.connection.port.now_s
         """Since when the client has owed us its request, or the reading of an ended call's responses."""
+        timeout_s = math.inf if head.timeout_s is None else head.timeout_s
+        self._due_s = self._active_s + timeout_s + DEADLINE_GRACE_S
 
     # -- requests
 
@@ -279,6 +288,8 @@ class GrpcCall(Call):
     # -- the end
 
     def _queue_status(self, error: CallError | None) -> None:
+        if isinstance(error, TimedOutError) and self.method.name in RESENT_IF_UNAVAILABLE:
+            error = CallError(Code.UNKNOWN, error.message)  # Clients know the error by its message.
         self._trailers = grpc_headers.SUCCESS if error is None else grpc_headers.trailers(error)
         self._drop_input()
         if self.unsent_bytes:
@@ -318,15 +329,28 @@ class GrpcCall(Call):
         self.drop()
 
     def tick(self) -> None:
-        """End a call whose client neither completes its request nor reads its last responses."""
-        if self.connection.port.now_s - self._active_s <= self._calls.limits.stall_s:
+        """End a call whose client ignores its deadline, or neither completes its request nor reads its last
+        responses. It never ends as cancelled or late, since etcd's Go client would send it again.
+        """
+        now_s = self.connection.port.now_s
+        if now_s >= self._due_s and not self.has_ended:
+            self.end(TimedOutError())
+            return
+        if now_s - self._active_s <= self._calls.limits.stall_s:
             return
         is_receiving = self._reserved_bytes or not self.method.is_streaming
         if self.has_ended:
-            self.reset(ErrorCode.CANCEL)
+            if not self._may_stay_unread():
+                self.reset(ErrorCode.INTERNAL_ERROR)
         elif is_receiving and not self.has_input_ended and self not in self._calls.awaiting_reservation:
-            late = "the request did not arrive in time, and was not executed"
-            self.end(CallError(Code.DEADLINE_EXCEEDED, late))
+            self.end(CallError(Code.UNAVAILABLE, "the request did not arrive in time, and was not executed"))
+
+    def _may_stay_unread(self) -> bool:
+        """Return True for a unary reply that delays no other call. A paused client may still need it, as it
+        may have the only copy of deleted values.
+        """
+        is_stranger = self.connection in self.connection.port.strangers
+        return not (self.method.is_streaming or self._calls.awaiting_start or is_stranger)
 
 
 def _not_one_request() -> CallError:

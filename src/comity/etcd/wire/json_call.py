@@ -1,12 +1,13 @@
 """A call through the JSON gateway. Its requests arrive together, and a stream's responses are lines."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any, Protocol
 
 from comity.etcd.wire import json_messages
-from comity.etcd.wire.calls import Caller, CallError, Page
+from comity.etcd.wire.calls import Caller, CallError, Code, Page
 from comity.etcd.wire.methods import Method
 from comity.etcd.wire.port import Connection
 from comity.etcd.wire.running import Call
@@ -28,14 +29,30 @@ class Response(Protocol):
 class JsonCall(Call):
     """A call whose responses wait in protobuf's encoding, which is smaller, until the client reads them."""
 
+    _deadline: asyncio.TimerHandle | None = None
+
     def __init__(
         self, connection: Connection, method: Method, caller: Caller, timeout_s: float | None
     ) -> None:
-        super().__init__(connection, method, caller, timeout_s)
+        super().__init__(connection, method, caller)
         self._requests: deque[Any] = deque()
         self._replies: deque[bytes] = deque()
         self._error: CallError | None = None
         self._changed = asyncio.Event()
+        if timeout_s is not None:
+            self._expire_at(time.monotonic() + timeout_s)
+
+    def _expire_at(self, due_s: float) -> None:
+        """End the call at a monotonic time, and not before it, as uvloop's timers would."""
+        if (left_s := due_s - time.monotonic()) > 0:
+            self._deadline = self.connection.port.loop.call_later(left_s, self._expire_at, due_s)
+        else:
+            self.end(CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
+
+    def _stop(self, code: Code) -> None:
+        super()._stop(code)
+        if self._deadline is not None:
+            self._deadline.cancel()
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         while self._requests and not self.has_ended:

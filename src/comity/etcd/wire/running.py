@@ -1,11 +1,11 @@
-"""Runs the handler of one call, with its deadline and its cancellation, in either encoding."""
+"""Runs the handler of one call, and its cancellation, in either encoding."""
 
 import asyncio
 import re
 from collections.abc import AsyncIterator
 from typing import Any
 
-from comity.etcd.wire.calls import Caller, CallError, Code, Reply
+from comity.etcd.wire.calls import Caller, CallError, Code, Reply, TimedOutError
 from comity.etcd.wire.methods import Method
 from comity.etcd.wire.port import Connection
 
@@ -65,19 +65,13 @@ class Call:
     unsent_bytes = 0
     _held_bytes = 0
     _handler: asyncio.Future[Any] | None = None
-    _deadline: asyncio.TimerHandle | None = None
     _room: asyncio.Event | None = None
 
-    def __init__(
-        self, connection: Connection, method: Method, caller: Caller, timeout_s: float | None
-    ) -> None:
+    def __init__(self, connection: Connection, method: Method, caller: Caller) -> None:
         self.connection = connection
         self.method = method
         self.caller = caller
-        loop = connection.port.loop
-        self._began_s = loop.time()
-        if timeout_s is not None:
-            self._deadline = loop.call_later(timeout_s, self._expire)
+        self._began_s = connection.port.loop.time()
 
     # -- for subclasses
 
@@ -151,9 +145,7 @@ class Call:
     def _on_handled(self, handler: asyncio.Future[Any]) -> None:
         self._handler = None
         if handler.cancelled():
-            self.end(
-                CallError(Code.UNAVAILABLE, "comity: the call was interrupted, and may have taken effect")
-            )
+            self.end(TimedOutError())
             return
         error = handler.exception()
         if error is None and not self.method.is_streaming:
@@ -162,9 +154,6 @@ class Call:
             except Exception as failure:  # noqa: BLE001
                 error = failure
         self.end(None if error is None else status_of(error))
-
-    def _expire(self) -> None:
-        self.end(CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
 
     def end(self, error: CallError | None) -> None:
         """Stop the handler, and send a status, unless the call has ended."""
@@ -181,8 +170,6 @@ class Call:
         self.has_ended = True
         if self._handler is not None:
             self._handler.cancel()
-        if self._deadline is not None:
-            self._deadline.cancel()
         self._hold(-self._held_bytes)
         self._made_room()
         port = self.connection.port

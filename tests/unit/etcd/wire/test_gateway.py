@@ -198,6 +198,17 @@ async def test_deadline_cancels_the_handler():
 
 
 @in_loop
+async def test_timer_that_fires_early_does_not_end_a_call(monkeypatch):
+    (wire, port, handlers), timers = connect(), []
+    monkeypatch.setattr(port.loop, "call_later", lambda _, *timer: timers.append(timer))
+    wire.feed(http_request("/v3/kv/range", {"key": b64(b"wait")}, "Grpc-Timeout: 1H"))
+    await read_all(wire)
+    callback, *arguments = timers.pop()
+    callback(*arguments)
+    assert (await read_all(wire), handlers.running, len(timers)) == (b"", 1, 1)
+
+
+@in_loop
 async def test_crash_of_a_page_is_reported():
     reports = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))

@@ -6,7 +6,6 @@ import h2.settings
 import pytest
 from aetcd.rpc import rpc_pb2 as pb
 from tests.support.etcd_wire import ODD_TEXT, event, value_of
-from tests.support.waiting import async_until
 from tests.unit.etcd.wire.memory_port import (
     KEEP_ALIVE,
     PUT,
@@ -20,7 +19,7 @@ from tests.unit.etcd.wire.memory_port import (
 )
 
 from comity.etcd.wire.calls import Caller, CallError, Code
-from comity.etcd.wire.grpc_call import CALL_BYTES
+from comity.etcd.wire.grpc_call import CALL_BYTES, DEADLINE_GRACE_S
 from comity.etcd.wire.sender import TURN_BYTES
 
 OK = (0, "")
@@ -129,9 +128,11 @@ async def test_oversized_request_is_refused_from_its_prefix(path):
 async def test_deadline_reset_and_disconnection_cancel_the_handler():
     client, port, handlers = connect()
     late = await client.call(RANGE, WAIT, ("grpc-timeout", "1m"))
-    await async_until(lambda: handlers.ended)
+    await port.pass_seconds(DEADLINE_GRACE_S)
+    assert handlers.running == 1
+    await port.pass_seconds(1)
     streams = [await client.call(RANGE, WAIT, ("grpc-timeout", "1H")), await client.call(WATCH, watch(0))]
-    assert client.status(late) == (Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+    assert client.status(late) == (Code.UNAVAILABLE, "etcdserver: request timed out")
     assert handlers.running == 2
     client.cancel(streams[0])
     await client.settle()
@@ -139,7 +140,7 @@ async def test_deadline_reset_and_disconnection_cancel_the_handler():
     client.wire.close()
     await turns()
     assert (handlers.running, port.request_bytes, port.connections) == (0, 0, set())
-    assert [code for _, code in handlers.ended] == [Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.CANCELLED]
+    assert [code for _, code in handlers.ended] == [Code.UNAVAILABLE, Code.CANCELLED, Code.CANCELLED]
 
 
 @in_loop
@@ -226,7 +227,18 @@ async def test_unary_calls_wait_for_unread_replies_which_are_dropped_in_the_end(
     assert handlers.puts == []
     await port.pass_seconds(1)
     await client.settle()
-    assert (client.resets, client.status(waiting)) == ({unread: 8}, OK)
+    assert (client.resets, client.status(waiting)) == ({unread: 2}, OK)
+
+
+@in_loop
+async def test_paused_client_gets_the_reply_to_its_write():
+    client, port, _ = connect()
+    client.stalled.add(stream := client.start(PUT, pb.PutRequest(value=value_of(200_000))))
+    await client.settle()
+    await port.pass_seconds(10 * port.limits.stall_s)
+    client.widen(stream, 200_000)
+    await client.settle()
+    assert client.messages(stream, pb.PutResponse)[0].prev_kv.value == value_of(200_000)
 
 
 @in_loop

@@ -183,7 +183,7 @@ async def test_idle_strangers_and_unfinished_requests_end_but_an_idle_client_sta
         False,
         True,
     ]
-    assert (known.status(unfinished)[0], known.status(watch), port.handlers.puts) == (4, None, [])
+    assert (known.status(unfinished)[0], known.status(watch), port.handlers.puts) == (14, None, [])
 
 
 @in_loop
