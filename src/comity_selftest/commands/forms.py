@@ -127,7 +127,8 @@ _REPLACED = {
     "REV.TXN": f"key {_CONDITIONS} [{{THEN}} {_MAP_WRITES}] [{{ELSE}} {_MAP_WRITES}]",
     "REV.TXN_RO": f"key {_CONDITIONS} [{{THEN}} {_MAP_READS}] [{{ELSE}} {_MAP_READS}]",
     "REV.EVENTS": (
-        f"key revision [{{NAME}} {_SPAN}] [PREV] [BYTES page-bytes] [CURSOR page-cursor] [BLOCK block-ms]"
+        f"key revision [{{NAME}} {_SPAN}|{{BOUNDS}} 2 name name] [PREV] [COMPACTED] [BYTES page-bytes] "
+        "[CURSOR page-cursor] [BLOCK block-ms]"
     ),
     "REV.LOAD": (
         "key {BEGIN|EDIT|{NAMES} name value 1 2 1 lease-id|{LEASES} lease-id 60|{DELETE} name"

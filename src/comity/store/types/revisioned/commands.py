@@ -139,7 +139,7 @@ def read_only_transaction(source: RevisionedMap, args: list[bytes]) -> bytes:
 @reading
 def read_events(source: RevisionedMap, args: list[bytes]) -> bytes:
     """REV.EVENTS: return a page of changes. The client's node repeats it after a null reply."""
-    request = requests.parse_events(args)
+    request = requests.parse_events(args, source.ctx.format)
     events.check(source, request)
     last = events.last_complete(source, request)
     if last < request.revision and request.timeout is not None:
@@ -310,8 +310,9 @@ COMMANDS = (
         access=READ_ACCESS, complexity=_PER_NAME,
     ),
     map_command(
-        f"REV.EVENTS key revision [NAME {{{_SPAN}}}] [PREV] [BYTES page-bytes] [CURSOR page-cursor] "
-        "[BLOCK milliseconds]", -3, "readonly blocking needs_log", read_events,
+        f"REV.EVENTS key revision [NAME {{{_SPAN}}}] [BOUNDS {{numnames bound...}}] [PREV] [COMPACTED] "
+        "[BYTES page-bytes] [CURSOR page-cursor] [BLOCK milliseconds]", -3,
+        "readonly blocking needs_log", read_events,
         summary="Return a page of the changes from a revision on", access=READ_ACCESS,
         complexity="O(log N) for each change", block_option=requests.events_timeout,
     ),
