@@ -13,9 +13,10 @@ from comity.etcd.connections import Ask
 from comity.etcd.errors import RefusedError
 from comity.formats import phrases
 from comity.keyspaces import spared
+from comity.keyspaces.stores import PROTOCOL
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
+from comity.store.state.probe_keys import make_probe_key
 
-PROTOCOL = "raft"
 LOCK_MS, LOCK_POLL_S = 4000, 0.05
 
 
@@ -25,6 +26,8 @@ class _Keyspace(msgspec.Struct):
     replication: str = ""
     level: str = ""
     spared_from: str = ""
+    is_reserved: bool | None = None
+    """None in a cluster whose format cannot reserve a keyspace."""
 
 
 def map_key(keyspace: str) -> bytes:
@@ -76,7 +79,9 @@ async def _create(ask: Ask, keyspace: str) -> None:
 
 
 async def check(ask: Ask, keyspace: str) -> None:
-    """Raise `RefusedError` if the map could be evicted, flushed or read out of order."""
+    """Reserve the keyspace if it is not yet. Raise `RefusedError` if it holds other keys too, or if the map
+    could be evicted, flushed or read out of order.
+    """
     found = msgspec.json.decode(await ask("KEYSPACE", "INFO", keyspace), type=_Keyspace)
     policy = await ask("CONFIG", "GET", f"{keyspace}:maxmemory-policy")
     if (found.replication, found.level) != (PROTOCOL, LINEARIZABLE):
@@ -87,10 +92,21 @@ async def check(ask: Ask, keyspace: str) -> None:
     elif policy and policy[1].startswith(b"allkeys"):
         problem, remedy = "evicts keys", f"config set {keyspace}:maxmemory-policy noeviction"
     else:
+        if found.is_reserved is False:
+            await _reserve(ask, keyspace)
         return
     raise RefusedError(
         f"the keyspace {keyspace} {problem}; choose another --keyspace, or run `comity {remedy}`"
     )
+
+
+async def _reserve(ask: Ask, keyspace: str) -> None:
+    try:
+        await ask("KEYSPACE", "RESERVE", keyspace)
+    except redis.ResponseError as error:
+        if reply_code(error) == "ERR":
+            raise RefusedError(f"{error}, or choose another --keyspace") from None
+        raise
 
 
 async def _cluster_id(ask: Ask) -> bytes:
@@ -104,7 +120,7 @@ async def _create_cluster_id(ask: Ask, keyspace: str, seen_revision: int) -> byt
     A new map starts at revision 1, as in etcd, only in a cluster with neither an ID nor a predecessor.
     Anywhere else it may follow one that was deleted, or that a backup or a standby had not copied yet.
     """
-    lock = f"{keyspace}:opening"
+    lock = make_probe_key(f"{keyspace}:opening".encode())
     while not await ask("SET", lock, "", "NX", "PX", LOCK_MS):
         await asyncio.sleep(LOCK_POLL_S)
         if found := await _cluster_id(ask):

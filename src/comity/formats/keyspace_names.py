@@ -6,6 +6,8 @@ text before its first colon, and no other keyspace can have that name.
 
 import re
 
+STORE_SUFFIX = b":map"
+"""Follows the name of a keyspace in the key of its etcd store."""
 _DATABASE_NAME = re.compile(r":db([1-9][0-9]{0,8})")
 
 
@@ -35,6 +37,11 @@ def key_prefix(keyspace: str) -> bytes:
     if keyspace == "default" or is_database_keyspace(keyspace):
         return b""
     return keyspace.encode(errors="surrogateescape") + b":"
+
+
+def store_key(keyspace: str) -> bytes:
+    """Return the key of the revisioned map that holds a keyspace's etcd store."""
+    return keyspace.encode(errors="surrogateescape") + STORE_SUFFIX
 
 
 def label_of(keyspace: str, database: int) -> str:

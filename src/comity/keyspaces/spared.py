@@ -4,6 +4,9 @@ The mark is a setting of the keyspace. Formats before 17 have none: FLUSHDB spar
 so does FLUSHALL unless `flushall-keyspaces` is set. Raising the format turns that into marks, so a catalogue
 of either format, whether it is live or in a backup, says which keyspaces a flush has to spare.
 
+The strongest mark, `RESERVED`, is for an etcd store. It also keeps Redis's other commands away; see
+`comity.security.reserved`. Whatever copies a keyspace with its mark thus keeps a store protected.
+
 A standby may be raised while a follower that knows no marks still copies into it. So a follower has to name
 the mark `NONE`: its CONFIG RESET clears no mark, and its KEYSPACE CREATE gives `ALL` by default.
 """
@@ -17,13 +20,14 @@ from comity.keyspaces.catalogue import Catalogue, has_marks
 
 SETTING = "comity-spared-from"
 EARLIER_SETTING = "flushall-keyspaces"
-NONE, FLUSHDB, ALL = MARKS = "none", "flushdb", "all"
+NONE, FLUSHDB, ALL, RESERVED = MARKS = "none", "flushdb", "all", "reserved"
 """The flushes that spare a keyspace, from the weakest mark to the strongest."""
+NEEDS_UPGRADE = "no keyspace can be reserved before `comity upgrade finalize`"
 
 
 def spares(mark: str, is_flushall: bool) -> bool:
     """Return whether FLUSHALL, or else FLUSHDB, spares a keyspace with this mark."""
-    return mark == ALL or (mark == FLUSHDB and not is_flushall)
+    return mark in (ALL, RESERVED) or (mark == FLUSHDB and not is_flushall)
 
 
 def strongest(marks: Iterable[str]) -> str:
@@ -38,6 +42,12 @@ def mark_of(catalogue: Catalogue, name: str) -> str:
     if not has_marks(catalogue):
         return _earlier_mark(catalogue)
     return catalogue.settings.get(f"{name}:{SETTING}", NONE)
+
+
+def reserved_in(catalogue: Catalogue) -> tuple[str, ...]:
+    """Return the names of the reserved keyspaces, in order."""
+    names = [name.rpartition(":")[0] for name, value in catalogue.settings.items() if value == RESERVED]
+    return tuple(sorted({name for name in names if mark_of(catalogue, name) == RESERVED}))
 
 
 def marks_in(catalogue: Catalogue) -> dict[str, str] | str:

@@ -35,6 +35,11 @@ def denied_database(
     return None if selected in allowed else command.name.lower()
 
 
+def may_write_to_first_database(command: Command, args: list[bytes]) -> bool:
+    """Return whether a MOVE or COPY names database 0 as its destination."""
+    return any(not word.strip(b"+-0") for word in _index_arguments(command, args))
+
+
 def _index_arguments(command: Command, args: list[bytes]) -> list[bytes]:
     if command.name == b"COPY":
         return [args[at + 1] for at in range(3, len(args) - 1) if args[at].upper() == b"DB"]

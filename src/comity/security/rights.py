@@ -36,6 +36,8 @@ _IMPLICIT_KEY_COMMANDS = frozenset(
     {*_ALL_KEY_COMMANDS, *_KEY_LISTING_COMMANDS, *_SORT_COMMANDS, b"KEYSPACE", b"COMITY.CHANGES"}
 )
 """Commands that may read or change keys without naming them."""
+_IMPLIED_BY = {"keyspace|reserve": "keyspace|create", "rev.copying": "rev.load"}
+"""Commands that need no rule of their own beside another, so that rules which list commands stay valid."""
 _DATABASE_DENIED = "NOPERM No permissions to access database"
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
@@ -64,7 +66,8 @@ class _CompiledSelector:
     """An ACL selector with its patterns compiled."""
 
     def __init__(self, selector: Selector) -> None:
-        self.allowed_commands = selector.allowed_commands()
+        allowed = selector.allowed_commands()
+        self.allowed_commands = allowed | {name for name, other in _IMPLIED_BY.items() if other in allowed}
         self.allowed_first_arguments = selector.allowed_first_arguments()
         self.databases = selector.databases
         self.all_keys = selector.all_keys
@@ -194,7 +197,9 @@ class Permissions:
         "_prefixes_of_all_keys",
         "_selectors",
         "name",
+        "needs_checks",
         "reads_all_keys",
+        "unreadable_prefixes",
         "unrestricted",
         "user",
     )
@@ -206,7 +211,11 @@ class Permissions:
         root = user.root
         all_data = root.all_keys and root.all_channels and root.databases is None
         self.unrestricted = root.everything and not root.commands and all_data
-        """Whether the user may do everything, so that checks can be skipped."""
+        """Whether the user's rules allow everything."""
+        self.needs_checks = not self.unrestricted
+        """Whether `denial` can deny anything."""
+        self.unreadable_prefixes: tuple[bytes, ...] = ()
+        """The prefixes of the reserved keyspaces that the user may not read, even if it `reads_all_keys`."""
         self.reads_all_keys = any(
             scope.databases is None and (scope.all_keys or scope.allows_all_keys(READS))
             for scope in self._selectors
@@ -218,6 +227,10 @@ class Permissions:
         """A cache of the key prefixes for which each single-key command is allowed."""
         self._prefixes_of_all_keys: dict[bytes, tuple[bytes, ...]] = {}
         """The same for the other commands, each of whose keys must have one of the prefixes."""
+
+    def for_copying(self) -> Permissions:
+        """Return the permissions of a connection after REV.COPYING; see `comity.security.reserved`."""
+        return self
 
     def is_cached_as_allowed(self, args: list[bytes]) -> bool:
         """Return True if `denial` is known to allow a command, which need not be a valid one. False means
@@ -261,6 +274,11 @@ class Permissions:
             if worst is None or _denial_rank(denied, args) > _denial_rank(worst, args):
                 worst = denied
         return worst
+
+    def allows(self, command: Command, args: list[bytes], database: int, accesses: KeyAccesses) -> bool:
+        """Return whether one selector allows a command together with these accesses."""
+        name = name_of(command, args)
+        return any(not scope.denial(command, name, args, accesses, database) for scope in self._selectors)
 
     def keyspace_denial(self, command: Command, args: list[bytes], database: int) -> Denial | None:
         """Return why the user may not run a command that names a keyspace of `database`, or None. One
@@ -318,6 +336,10 @@ class Permissions:
         return self.unrestricted or any(
             scope.all_keys or scope.allows_key(key, 0) for scope in self._selectors_of(database)
         )
+
+    def may_read(self, key: bytes) -> bool:
+        """Return True if a key pattern lets the user read a key of database 0."""
+        return any(scope.all_keys or scope.allows_key(key, READS) for scope in self._selectors_of(0))
 
     def allows_database(self, database: int) -> bool:
         """Return True if a selector of the user includes a database."""

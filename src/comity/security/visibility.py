@@ -26,6 +26,14 @@ def reads_all_keys(rights: Permissions | None) -> bool:
     return rights is not None and rights.reads_all_keys
 
 
+def reads_command(rights: Permissions | None, words: list[bytes]) -> bool:
+    """Return whether a user may see the arguments of another client's command."""
+    if rights is None or not rights.reads_all_keys:
+        return False
+    prefixes = rights.unreadable_prefixes
+    return not (prefixes and any(word.startswith(prefixes) for word in words))
+
+
 def may_see_key(rights: Permissions | None, key: bytes, database: int) -> bool:
     """Return whether a key is within a user's key patterns and databases."""
     return rights is not None and rights.allows_key(key, database)
@@ -48,7 +56,7 @@ def visible_command(rights: Permissions | None, words: list[bytes]) -> list[byte
     """Return another client's command as a user may see it. Any argument can be data, even without a key, and
     so can an unknown subcommand.
     """
-    if reads_all_keys(rights) or len(words) < 2:
+    if reads_command(rights, words) or len(words) < 2:
         return words
     name, second = (word.decode("latin-1").lower() for word in words[:2])
     kept = 2 if f"{name}|{second}" in SUBCOMMANDS.get(name, ()) else 1

@@ -4,11 +4,11 @@ The commands come from the command table and their arguments from their syntax, 
 """
 
 import json
-import random
 from collections.abc import Iterator
 from itertools import combinations
 
 import pytest
+from tests.support.generated_commands import every_command
 from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
@@ -20,7 +20,6 @@ from comity.security.rights import Permissions
 from comity.security.visibility import visible_diagnostics, visible_shards
 from comity.store.command import Command
 from comity.store.command_table import TABLE
-from comity.store.introspection.syntax import Argument, parse
 
 NAME, VALUE = "planted-name", "planted-value"
 CAPITALS = "PLANTED"
@@ -49,31 +48,12 @@ WORDS = {
     "section": ["everything"],
     "count": ["100"],
     "channel": ["__keyevent@0__:set"],
+    "": ["0", "1", "100", "*", "staff:", "staff;"],
 }
-OTHER_WORDS = ["0", "1", "100", "*", "staff:", "staff;"]
 
 
-def arguments(syntax: list[Argument] | tuple[Argument, ...], rng: random.Random, share: float) -> list[str]:
-    """Generate arguments that have about this share of the optional parts."""
-    words = []
-    for each in syntax:
-        if ("optional" in each.flags and rng.random() >= share) or each.token == "RESET":
-            continue
-        words += [each.token] * bool(each.token)
-        if each.parts:
-            words += arguments([rng.choice(each.parts)] if each.kind == "oneof" else each.parts, rng, share)
-        elif each.kind != "pure-token":
-            words.append(rng.choice(WORDS.get("key" if each.kind == "key" else each.name, OTHER_WORDS)))
-    return words
-
-
-def every_command() -> Iterator[tuple[Command, tuple[str, ...]]]:
-    rng = random.Random(1)
-    for container in TABLE.values():
-        for entry in container.subcommands or (container,):
-            syntax = parse(entry.syntax)
-            for words in {tuple(arguments(syntax, rng, at / (SAMPLES - 1))): 0 for at in range(SAMPLES)}:
-                yield entry, (*entry.title.split(), *words)
+def commands() -> Iterator[tuple[Command, tuple[str, ...]]]:
+    yield from every_command(WORDS, SAMPLES)
     yield TABLE[b"CLIENT"], ("CLIENT", "TRACKING", "ON", "BCAST")
     yield TABLE[b"EVAL"], ("EVAL", "return redis.call('KEYS', '*')", "0")
 
@@ -115,7 +95,7 @@ def planted_cluster(nodes: int, rules: str) -> Cluster:
 def leaking_commands(cluster: Cluster, *, while_in_use: bool = True) -> set[str]:
     """Send every command on a connection of its own, and return those that received planted data."""
     sent = {}
-    for entry, words in every_command():
+    for entry, words in commands():
         connection = cluster.connect(1, clustered=words[0] == "CLUSTER")
         cluster.send(1, connection, ("HELLO", "3", "AUTH", "reader", "pw"), words)
         sent[connection] = entry.title, words

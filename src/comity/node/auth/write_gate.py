@@ -22,7 +22,7 @@ FENCED = f"READONLY {phrases.FENCED_FOLLOWER} was replaced, or its standby was p
 
 _WRITING_SUBCOMMANDS = {
     b"FUNCTION": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"),
-    b"KEYSPACE": KEYSPACE_WRITES,
+    b"KEYSPACE": (*KEYSPACE_WRITES, b"RESERVE"),
 }
 """The node commands that change data although they lack the flag `write`."""
 

@@ -48,6 +48,8 @@ class Login(msgspec.Struct, eq=False):
     """The access token with which the client has logged in."""
     follower: str = ""
     """The token with which a standby's follower has marked its connection; see `WriteGate`."""
+    is_copying: bool = False
+    """Whether the client has sent REV.COPYING; see `comity.security.reserved`."""
     needs_acl_check: bool = False
     """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
     is_unconfirmed: bool = False

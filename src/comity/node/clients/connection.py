@@ -796,7 +796,7 @@ class Connection(msgspec.Struct, eq=False):
             callback(self)
         self.protocol, self.database, self.suppressed_replies = 2, 0, 0
         self.session, self.login.follower, self.login.pin = Session(), "", None
-        self.login.expects_debugger = False
+        self.login.expects_debugger = self.login.is_copying = False
         self.options = Options(library=self.options.library, has_node_scope=self.on_cluster_port)
 
     @contextmanager

@@ -137,7 +137,7 @@ class ClientRequest(msgspec.Struct, eq=False):
         """The user and the follower token that another node has to check, if any."""
         login = self.connection.login
         rights = login.permissions
-        is_restricted = login.needs_acl_check and rights and not rights.unrestricted
+        is_restricted = login.needs_acl_check and rights and rights.needs_checks
         user = rights.name if rights and (is_restricted or self.names_user) else b""
         return b"%b %b" % (user, login.follower.encode()) if login.follower else user
 

@@ -83,6 +83,24 @@ class CatalogueUpdates:
 
         return self.answer_later(connection, begin, removes)
 
+    def propose(
+        self,
+        edit: Edit,
+        what: str,
+        holds: Callable[[Catalogue], bool],
+        done: Callable[[bytes], None],
+        answer: bytes = resp.OK,
+    ) -> None:
+        """Like `change`, for a command that `answer_later` has begun. `done` gets the reply."""
+
+        def on_result(reply: bytes) -> None:
+            if reply == resp.OK:
+                self.lease.after_expiry(self.context.now_ns, partial(done, answer))
+            else:
+                done(reply)
+
+        self.control.change(edit, what, holds, on_result)
+
     def answer_later(
         self, connection: Connection, begin: Callable[[Callable[[bytes], None]], None], removes: bool = False
     ) -> bytes | None:

@@ -65,6 +65,19 @@ class UpgradeCommands(Commands):
                 ),
             )
 
+        def find_stores(done: Callable[[bytes], None]) -> None:
+            def on_found(error: bytes) -> None:
+                if error:
+                    reason = error[1:-2].decode(errors="replace")
+                    done(resp.error(f"ERR nothing was finalized: cannot look for etcd stores: {reason}"))
+                else:
+                    self.updates.propose(edit, what, holds, done, answer)
+
+            self.cluster_version.stores.refresh(self.updates.control.catalogue, on_found)
+
         if self.context.is_disposable:
             return self.updates.answer_later(connection, begin_in_backend)
+        catalogue = self.updates.control.catalogue
+        if self.cluster_version.stores.may_exist(catalogue) and not holds(catalogue):
+            return self.updates.answer_later(connection, find_stores)
         return self.updates.change(connection, edit, what, holds, answer)

@@ -21,6 +21,7 @@ if the node has learned of a revocation by then, because a late SUBSCRIBE or ACL
 from collections import deque
 from dataclasses import dataclass
 
+from comity.keyspaces import spared
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.auth.user_changes import with_changed_users
 from comity.node.control.metadata_group import MetadataGroup
@@ -71,7 +72,7 @@ class AclLease:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
         catalogue = self.metadata.catalogue
         self.access.set_revocations(catalogue.token_key, catalogue.revoked)
-        self.access.set_users(catalogue.users)
+        self.access.set_users(catalogue.users, spared.reserved_in(catalogue))
         if not catalogue.users:
             self.deadline_ns = self.context.now_ns if self.metadata.initial_users else NEVER
             self._unapplied.clear()

@@ -19,6 +19,7 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.gateways import STARTS_PER_DIRECTORY
 from comity.keyspaces.upgrades import UNKNOWN_STANDBY, RunningTime, UpgradeState, state_of, with_state
 from comity.keyspaces.write_state import state_of as write_state_of
+from comity.node.auth.acl import AccessControl
 from comity.node.control.cluster_version import ClusterVersion
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.shared_format import STORE_INTERVAL_S
@@ -52,6 +53,7 @@ class AutoFinalize:
     peers: Peers
     version: ClusterVersion
     readers: Callable[[], Readers]
+    access: AccessControl
     _ticked_ns: int = 0
     _unstored_ns: int = 0
     _basis: object = None
@@ -70,6 +72,7 @@ class AutoFinalize:
             return
         step_ns, self._ticked_ns = self.context.now_ns - self._ticked_ns, self.context.now_ns
         step_ns = step_ns if step_ns <= MAX_STEP_NS else 0
+        self.version.stores.tick(self.metadata.catalogue)
         state = state_of(self.metadata.catalogue)
         basis = self._basis_of(state)
         self._unstored_ns = self._unstored_ns + step_ns if basis and basis == self._basis else 0
@@ -81,7 +84,7 @@ class AutoFinalize:
             if self._stored_s(wanted) > self._stored_s(state):
                 self._basis, self._unstored_ns = self._basis_of(wanted), 0
             self._propose(state, partial(with_state, state=wanted))
-        elif self._unstored_ns and self._stored_s(state) >= WAIT_S and not self._reader_obstacle(state):
+        elif self._unstored_ns and self._stored_s(state) >= WAIT_S and not self._obstacle(state):
             self._propose(state, self.version.finalized_catalogue)
 
     def _basis_of(self, state: UpgradeState) -> object:
@@ -162,6 +165,11 @@ class AutoFinalize:
         is_standby = bool(write_state_of(self.metadata.catalogue).follower)
         return self.readers().has_standby and not state.standbys and not is_standby
 
+    def _obstacle(self, state: UpgradeState) -> str:
+        """Return what must happen before the format changes, apart from the members' upgrade, or ""."""
+        of_stores = self.version.stores.obstacle(self.metadata.catalogue, self.access.users)
+        return ", and for ".join(filter(None, [self._reader_obstacle(state), of_stores]))
+
     def _reader_obstacle(self, state: UpgradeState) -> str:
         """Return what a backup or standby must do before the format changes, or ""."""
         readers = self.readers()
@@ -187,5 +195,5 @@ class AutoFinalize:
         return UpgradeStatus(
             left_s=max(WAIT_S - seconds - self._unstored_ns // SECOND_NS, 0),
             is_held=state.is_held,
-            waits_for=self._member_obstacle() or self._reader_obstacle(state),
+            waits_for=self._member_obstacle() or self._obstacle(state),
         )

@@ -86,9 +86,7 @@ class KeyCounts:
         for database, table in sorted(self.router.tables.items()):
             if not may_count_keys(rights, database):
                 continue
-            groups = [
-                group for owner in (table.default_owner, *table.owners.values()) for group in owner.groups
-            ]
+            groups = [group for owner in table.listed_owners() for group in owner.groups]
             counts = [self._count(group, max(10, SAMPLED_KEYS // len(groups))) for group in groups]
             keys, expires = sum(each.keys for each in counts), sum(each.expires for each in counts)
             unknown = sum(not each.is_known for each in counts)

@@ -6,6 +6,7 @@ from comity.formats.keyspace_names import key_prefix
 from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
 from comity.keyspaces import spared
 from comity.keyspaces.catalogue import KeyspaceError
+from comity.store.old_formats import WITH_GUARDED_STORES
 
 KEYWORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
 """The options of KEYSPACE CREATE and ALTER that take one case-insensitive value."""
@@ -56,12 +57,14 @@ def parse_options(
     return words, options
 
 
-def parse_mark(words: Mapping[str, str], name: str, *, is_copy: bool) -> str:
+def parse_mark(words: Mapping[str, str], name: str, cluster_format: int, *, is_copy: bool) -> str:
     """Return the mark with which flushes spare a new keyspace. A standby's follower creates a copy."""
     if (mark := words.get(SPARED_FROM)) is None:
         return spared.ALL if is_copy else spared.NONE
     if mark not in spared.MARKS:
         raise KeyspaceError(f"unknown flushes {mark!r}; choose one of: {', '.join(spared.MARKS)}")
+    if mark == spared.RESERVED and cluster_format < WITH_GUARDED_STORES:
+        raise KeyspaceError(spared.NEEDS_UPGRADE)
     if mark != spared.NONE and not key_prefix(name):
         raise KeyspaceError("only a named keyspace can be spared, and not a database")
     return mark

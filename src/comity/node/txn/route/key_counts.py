@@ -76,7 +76,7 @@ class KeyCountRouter(Commands):
 
     def is_needed(self, connection: Connection) -> bool:
         """Return whether a connection's DBSIZE has to come here."""
-        groups = self.router.tables[connection.database].groups()
+        groups = self.router.tables[connection.database].listed_groups()
         return connection.proxied_group == NO_GROUP and (
             self.router.has_leftover_keys(groups) or bool(self._atomic(groups, connection.session))
         )
@@ -97,7 +97,7 @@ class KeyCountRouter(Commands):
             self._count_others(run, [] if has_leftovers else [each for each in groups if each not in atomic])
 
     def _groups(self, request: ClientRequest) -> Sequence[GroupHandle]:
-        return self.router.tables[request.connection.database].groups()
+        return self.router.tables[request.connection.database].listed_groups()
 
     def _count_others(self, run: _Run, groups: list[GroupHandle]) -> None:
         if not groups:
