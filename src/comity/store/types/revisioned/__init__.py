@@ -3,7 +3,7 @@
 Start with `layout.py`, which says what is stored.
 
     commands       the handlers and their entries
-    requests       parses the arguments
+    requests       parses the arguments; `transaction_parser` has those of transactions
     errors         the texts of errors
     transactions   puts, deletions and comparisons
     versions       changes the trees, and sweeps them

@@ -21,6 +21,7 @@ from comity.store.types.revisioned import errors, events, leases, ranges, reques
 from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER
 from comity.store.types.revisioned.ranges import PAGE_ROWS, PAGE_VISITS, Budget
 from comity.store.types.revisioned.requests import PAGE_BYTES, Words
+from comity.store.types.revisioned.transaction_parser import is_read_only, parse_transaction
 from comity.store.types.revisioned.transactions import TRANSACTION_BYTES, Run, check_put, run_put, run_range
 from comity.store.types.revisioned.versions import STEP_NAMES, SWEEP_NAMES, RevisionedMap
 from comity.store.values.value import REVISIONED_MAP, new_value
@@ -119,7 +120,7 @@ def read_range(source: RevisionedMap, args: list[bytes]) -> bytes:
 @writing
 def transaction(target: RevisionedMap, args: list[bytes]) -> bytes:
     """REV.TXN: run one of two branches, in at most one revision."""
-    reply = Run(target, Budget(TRANSACTION_BYTES)).transaction(requests.parse_transaction(args))
+    reply = Run(target, Budget(TRANSACTION_BYTES)).transaction(parse_transaction(args, target.ctx.format))
     target.ctx.add_finished_work(len(reply), 0)
     return reply
 
@@ -127,8 +128,8 @@ def transaction(target: RevisionedMap, args: list[bytes]) -> bytes:
 @reading
 def read_only_transaction(source: RevisionedMap, args: list[bytes]) -> bytes:
     """REV.TXN_RO: run a transaction that has only comparisons and ranges."""
-    request = requests.parse_transaction(args)
-    if not requests.is_read_only(request):
+    request = parse_transaction(args, source.ctx.format)
+    if not is_read_only(request):
         raise CommandError(errors.NOT_READ_ONLY)
     return Run(source, Budget(TRANSACTION_BYTES)).transaction(request)
 

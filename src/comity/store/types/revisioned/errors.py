@@ -11,6 +11,10 @@ VALUE_GIVEN = b"REVVALUEGIVEN with KEEPVALUE, the value must be empty"
 LEASE_GIVEN = b"REVLEASEGIVEN KEEPLEASE and LEASE exclude each other"
 DUPLICATE = b"REVDUPLICATE a transaction cannot put a name twice, or put and delete it: nothing was changed"
 TOO_MANY = b"REVTOOMANY a transaction can have at most 128 comparisons, and 128 operations in a branch"
+TOO_LONG = (
+    b"REVTOOMANY a transaction can have at most 10000 comparisons, 10000 operations in a branch, "
+    b"and 30000 of both with its nested ones"
+)
 BUSY = b"REVBUSY a large deletion is still being swept: nothing was changed; send REV.TICK, and try again"
 TOO_MUCH_COMPARED = b"REVLIMIT the comparisons cover too much data: nothing was changed; compare fewer names"
 TOO_MUCH_OVERLAP = b"REVLIMIT very large deletions overlap: nothing was changed; join them into one"
