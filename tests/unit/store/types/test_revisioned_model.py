@@ -282,7 +282,9 @@ class Comparison:
         while self.sweep():
             pass
         rows, count = self.plain.state.values(), len(self.plain.leases)
-        sizes = [len(tree) for tree in self.replica.machine.context.cell(b"m")[0].trees]
+        value = self.replica.machine.context.cell(b"m")[0]
+        assert self.call("INFO")[6] == value.exact_content_bytes()  # The quota rests on it.
+        sizes = [len(tree) for tree in value.trees]
         assert sizes == [len(rows), len(rows), 0, count, sum(row[5] != 0 for row in rows), count]
 
 

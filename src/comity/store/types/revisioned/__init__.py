@@ -10,6 +10,9 @@ Start with `layout.py`, which says what is stored.
     ranges         reads names at any revision, in pages
     events         reads changes, in pages
     leases         leases and their clock
+    space          a store's quota and automatic compaction
+    numbering      short and long revisions
+    renumbering    makes long revisions short, in steps
     loading        builds a copy, in steps
     transfer       moves a map in and out
 """

@@ -12,13 +12,29 @@ from comity.store.command import (
     Apply,
     command,
 )
-from comity.store.compat.arguments import NO_SUCH_KEY, NOT_AN_INTEGER, integer, integer_at_least, syntax_error
+from comity.store.compat.arguments import (
+    NO_SUCH_KEY,
+    NOT_AN_INTEGER,
+    arity_error,
+    integer,
+    integer_at_least,
+    syntax_error,
+)
 from comity.store.compat.replies import bulk, joined_bulks
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_REVISIONED_MAPS
+from comity.store.old_formats import WITH_GUARDED_STORES, WITH_REVISIONED_MAPS
 from comity.store.state.context import CommandContext
-from comity.store.types.revisioned import errors, events, leases, ranges, requests
-from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER
+from comity.store.types.revisioned import (
+    errors,
+    events,
+    leases,
+    numbering,
+    ranges,
+    renumbering,
+    requests,
+    space,
+)
+from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER, Numbering
 from comity.store.types.revisioned.ranges import PAGE_ROWS, PAGE_VISITS, Budget
 from comity.store.types.revisioned.requests import PAGE_BYTES, Words
 from comity.store.types.revisioned.transaction_parser import is_read_only, parse_transaction
@@ -29,6 +45,15 @@ from comity.store.values.value import REVISIONED_MAP, new_value
 Handler = Callable[[RevisionedMap, list[bytes]], bytes]
 
 
+def _unfinished(source: RevisionedMap) -> CommandError:
+    return CommandError(errors.RENUMBERING if source.header.renumbering else errors.LOADING)
+
+
+def _has_new_word(source: RevisionedMap, words: Words, word: bytes) -> bool:
+    """Take an option that format 17 lacks, if it comes next."""
+    return source.ctx.format >= WITH_GUARDED_STORES and bool(words.option(word))
+
+
 def reading(handler: Handler) -> Apply:
     """Turn a function that reads a map into the handler of a command."""
 
@@ -37,20 +62,23 @@ def reading(handler: Handler) -> Apply:
         value = ctx.value(args[1], REVISIONED_MAP)
         source = RevisionedMap(ctx, new_value(REVISIONED_MAP, ctx.rows) if value is None else value)
         if source.header.is_loading:
-            raise CommandError(errors.LOADING)
+            raise _unfinished(source)
         return handler(source, args)
 
     return apply
 
 
-def writing(handler: Handler) -> Apply:
-    """Turn a function that may change a map into the handler of a command."""
+def writing(handler: Handler, *, renumbers: bool = False) -> Apply:
+    """Turn a function that may change a map into the handler of a command.
+
+    Only one that `renumbers` is called while a renumbering is under way.
+    """
 
     @wraps(handler)
     def apply(ctx: CommandContext, args: list[bytes]) -> bytes:
         target = RevisionedMap(ctx, ctx.for_update(args[1], REVISIONED_MAP))
-        if target.header.is_loading:
-            raise CommandError(errors.LOADING)
+        if target.header.is_loading and not (renumbers and target.header.renumbering):
+            raise _unfinished(target)
         revision, deletions = target.header.revision, target.header.deletions
         reply = handler(target, args)
         if target.is_changed:
@@ -92,6 +120,7 @@ def put_many(target: RevisionedMap, args: list[bytes]) -> bytes:
         raise CommandError(errors.TOO_MANY)
     if not all(names := args[2::2]):
         raise CommandError(errors.NO_NAME)
+    space.check_room(target)
     for name, value in zip(names, args[3::2], strict=True):
         target.put(name, value, 0)
         target.steps = 0
@@ -141,6 +170,7 @@ def read_only_transaction(source: RevisionedMap, args: list[bytes]) -> bytes:
 def read_events(source: RevisionedMap, args: list[bytes]) -> bytes:
     """REV.EVENTS: return a page of changes. The client's node repeats it after a null reply."""
     request = requests.parse_events(args, source.ctx.format)
+    source.check_not_abandoned(request.revision)
     events.check(source, request)
     last = events.last_complete(source, request)
     if last < request.revision and request.timeout is not None:
@@ -168,25 +198,58 @@ def open_map(target: RevisionedMap, args: list[bytes]) -> bytes:
     words, header = Words(args), target.header
     cluster, seen = words.take(), words.revision(0)
     options = set(iter(partial(words.option, b"NEW", b"FORCE"), b""))
+    follows_short_maps = _has_new_word(target, words, b"SHORT")
     words.end()
+    seen = 0 if numbering.is_abandoned(header, seen) else seen
     is_first = options == {b"NEW"} and not (header.revision or seen)
     is_same = 0 < header.revision >= seen and cluster == header.cluster and b"FORCE" not in options
     if is_first:
         target.touch()
         header.revision, header.compacted = 1, 0
     elif not is_same:
+        if follows_short_maps and not header.revision:
+            header.numbering = Numbering.SHORT
         target.jump(seen)
+        space.make_room(target)
+    if is_first or (is_same and cluster):
+        _note_short_history(target)
     header.cluster = cluster
     return _reply(target, header.compacted, not (is_first or is_same))
 
 
-@writing
-def jump(target: RevisionedMap, args: list[bytes]) -> bytes:
-    """REV.JUMP: make the revision jump."""
-    if not target.header.revision:
+def _note_short_history(target: RevisionedMap) -> None:
+    """Record that a map is short, if it is. It must not be a copy, whose source may have gone on."""
+    header = target.header
+    is_news = header.numbering is Numbering.UNKNOWN and not numbering.is_long(header.revision)
+    if is_news and target.ctx.format >= WITH_GUARDED_STORES:
+        header.numbering, target.is_changed = Numbering.SHORT, True
+
+
+def jump(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """REV.JUMP: make the revision jump, or do a step of a renumbering and say whether more are needed."""
+    if len(args) > 2 and ctx.format < WITH_GUARDED_STORES:
+        raise arity_error(b"REV.JUMP")
+    return _writing_jump(ctx, args)
+
+
+def _jump(target: RevisionedMap, args: list[bytes]) -> bytes:
+    words, header = Words(args), target.header
+    option = words.option(b"LONG", b"RENUMBER")
+    words.end()
+    if not header.revision:
         raise CommandError(NO_SUCH_KEY)
+    if option == b"RENUMBER":
+        renumbering.step(target)
+        return _reply(target, header.renumbering is not None)
+    if header.is_loading:
+        raise _unfinished(target)
+    if option:
+        header.numbering = Numbering.LONG
     target.jump()
     return _reply(target)
+
+
+_writing_jump = writing(_jump, renumbers=True)
 
 
 # -- leases
@@ -249,6 +312,15 @@ def list_leases(source: RevisionedMap, args: list[bytes]) -> bytes:
     return b"*3\r\n:%d\r\n%b*%d\r\n%b" % (source.header.revision, bulk(cursor), len(found), numbers)
 
 
+def _store_settings(words: Words) -> tuple[int | None, tuple[int, int] | None]:
+    """Parse the arguments of `space.configure`."""
+    quota_bytes = words.number() if words.option(b"QUOTA") else None
+    if not words.option(b"KEEP"):
+        return quota_bytes, None
+    keep_ms, keep_revisions = (integer_at_least(words.take(), NOT_AN_INTEGER) for _ in range(2))
+    return quota_bytes, (keep_ms, keep_revisions)
+
+
 @writing
 def tick(target: RevisionedMap, args: list[bytes]) -> bytes:
     """REV.TICK: move the lease clock, and do a step of the work that is due."""
@@ -256,20 +328,34 @@ def tick(target: RevisionedMap, args: list[bytes]) -> bytes:
     times = (
         [integer_at_least(words.take(), NOT_AN_INTEGER) for _ in range(2)] if words.option(b"AFTER") else []
     )
+    settings = _store_settings(words) if _has_new_word(target, words, b"STORE") else None
     words.end()
+    if settings and target.header.revision:
+        space.configure(target, *settings)
     if times:
         leases.advance(target, *times)
+    space.maintain(target)
     target.sweep(max(SWEEP_NAMES - leases.expire(target), SWEEP_NAMES // 4))
     return _reply(target, target.header.clock_ms, len(target.leases), leases.has_work(target))
 
 
 @reading
 def info(source: RevisionedMap, args: list[bytes]) -> bytes:
-    """REV.INFO: return what a tick returns, and the size of the map."""
+    """REV.INFO: return what a tick returns, and the size of the map.
+
+    From format 18 on, its quota or 0 follows, whether it is full, and whether its jumps are short.
+    """
     header = source.header
     state = header.revision, header.clock_ms, len(source.leases), leases.has_work(source), header.compacted
-    sizes = len(source.index), source.value.rows.content_bytes
-    return b"*8\r\n%b%b" % (_integers(*state, *sizes), bulk(header.cluster))
+    sizes = len(source.index), source.size_bytes
+    fields = _integers(*state, *sizes) + bulk(header.cluster)
+    if source.ctx.format < WITH_GUARDED_STORES:
+        return b"*8\r\n" + fields
+    quota_bytes, is_short = (
+        header.space.quota_bytes if header.space else 0,
+        header.numbering is Numbering.SHORT,
+    )
+    return b"*11\r\n" + fields + _integers(quota_bytes, space.is_full(source), is_short)
 
 
 map_command = partial(command, group="revmap", since="7.0.0", key=ONE_KEY, min_format=WITH_REVISIONED_MAPS)
@@ -322,12 +408,12 @@ COMMANDS = (
         summary="Give up the history before a revision", access=UPDATE_ACCESS,
     ),
     map_command(
-        "REV.OPEN key cluster-id revision [NEW] [FORCE]", -4, "write removes needs_log", open_map,
+        "REV.OPEN key cluster-id revision [NEW] [FORCE] [SHORT]", -4, "write removes needs_log", open_map,
         summary="Create a revisioned map, or make its revision jump if it may have gone back",
         access=UPDATE_ACCESS,
     ),
     map_command(
-        "REV.JUMP key", 2, "write removes needs_log", jump,
+        "REV.JUMP key [LONG|RENUMBER]", -2, "write removes needs_log", jump,
         summary="Move the revision above all earlier ones, and give up the history", access=UPDATE_ACCESS,
     ),
     map_command(
@@ -353,7 +439,8 @@ COMMANDS = (
         summary="Return a page of the IDs of leases", access=READ_ACCESS, complexity="O(1) for each lease",
     ),
     map_command(
-        "REV.TICK key [AFTER {clock-ms elapsed-ms}]", -2, "write removes needs_log", tick,
+        "REV.TICK key [AFTER {clock-ms elapsed-ms}] [STORE [QUOTA quota-bytes] [KEEP {keep-ms keep-count}]]",
+        -2, "write removes needs_log", tick,
         summary="Move the lease clock, expire leases, and sweep deletions and compacted history",
         access=UPDATE_ACCESS, complexity=_PER_NAME, event="",
     ),

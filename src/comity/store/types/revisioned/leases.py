@@ -12,7 +12,7 @@ Holders cannot renew during an outage either. So after `OUTAGE_MS` without a tic
 """
 
 from comity.store.errors import CommandError
-from comity.store.types.revisioned import errors
+from comity.store.types.revisioned import errors, space
 from comity.store.types.revisioned.layout import ALL_NAMES, LEASE, NUMBER, NUMBER_BYTES
 from comity.store.types.revisioned.versions import STEP_NAMES, RevisionedMap
 
@@ -43,6 +43,7 @@ def grant(target: RevisionedMap, number: int, ttl_seconds: int) -> int:
         raise CommandError(errors.INVALID_TTL)
     if NUMBER.pack(number) in target.leases:
         raise CommandError(errors.LEASE_EXISTS)
+    space.check_room(target)
     target.touch()
     header = target.header
     while not number or NUMBER.pack(number) in target.leases:
@@ -105,7 +106,7 @@ def _due_count(source: RevisionedMap) -> int:
 
 def has_work(source: RevisionedMap) -> bool:
     """Return whether a tick has something to do without moving the clock."""
-    return source.is_sweeping or _due_count(source) > 0
+    return source.is_sweeping or _due_count(source) > 0 or space.has_work(source)
 
 
 def expire(target: RevisionedMap) -> int:

@@ -3,6 +3,8 @@
 A copy has the names and leases of its source, but no history. It ends with a jump, because it may lack
 changes that clients have seen, here or at the source. Between BEGIN or EDIT and END, the other commands
 refuse the map, so no client takes a part of it for the whole.
+
+A copy keeps the quota of the map that it replaces, and both decide whether its revisions stay short.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,9 +15,10 @@ from comity.formats.resp import integer as number
 from comity.store.command import METADATA_ACCESS
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
-from comity.store.types.revisioned import errors, leases
+from comity.store.types.revisioned import errors, leases, numbering, space
 from comity.store.types.revisioned.commands import map_command
 from comity.store.types.revisioned.layout import (
     ALL_NAMES,
@@ -26,6 +29,7 @@ from comity.store.types.revisioned.layout import (
     POSITION,
     POSITION_BYTES,
     Header,
+    Numbering,
     decode_header,
 )
 from comity.store.types.revisioned.ranges import Row
@@ -35,6 +39,8 @@ from comity.store.values.value import REVISIONED_MAP, Value, new_value
 
 LOAD = b"REV.LOAD"
 BEGIN, EDIT, NAMES, LEASES, DELETE, REVOKE, END = b"BEGIN EDIT NAMES LEASES DELETE REVOKE END".split()
+SHORT = b"SHORT"
+"""In END, it says that the source has short revisions. The source's `Header.abandoned` follows."""
 UNLISTED_TTL_SECONDS = 1
 """The TTL of a lease that only its names mention. It has ended while a running source was being read."""
 UNCOUNTED = -1
@@ -110,21 +116,29 @@ def _revoke(target: RevisionedMap, words: Sequence[bytes]) -> None:
 
 
 def _end(target: RevisionedMap, words: Sequence[bytes]) -> None:
-    if len(words) != 2:
+    is_short = len(words) == 4 and words[2].upper() == SHORT and target.ctx.format >= WITH_GUARDED_STORES
+    if len(words) != 2 and not is_short:
         raise syntax_error()
-    revision, count = map(integer, words)
-    if not 0 <= revision <= MAX_REVISION:
+    revision, count = map(integer, words[:2])
+    header, abandoned = target.header, integer(words[3]) if is_short else 0
+    if not (0 <= revision <= MAX_REVISION and 0 <= abandoned <= MAX_REVISION):
         raise CommandError(errors.INVALID_REVISION)
     if count not in (UNCOUNTED, len(target.index)):
         raise CommandError(errors.INCOMPLETE)
+    header.abandoned = max(header.abandoned, abandoned)
+    if is_short and header.numbering is not Numbering.LONG:
+        header.numbering = Numbering.SHORT
+        if numbering.is_long(header.revision):  # Unless it comes from a name, no client has seen it.
+            header.revision = target.last_change
     _jump(target, revision)
-    target.header.is_loading, target.header.swept = False, None
+    header.is_loading, header.swept = False, None
 
 
 def _jump(target: RevisionedMap, revision: int) -> None:
     """Jump, and make the next REV.OPEN jump again: by then the source may have gone further."""
     target.jump(revision)
     target.header.cluster = b""
+    space.make_room(target)
 
 
 PARTS: dict[bytes, Callable[[RevisionedMap, Sequence[bytes]], None]] = {
@@ -137,15 +151,27 @@ PARTS: dict[bytes, Callable[[RevisionedMap, Sequence[bytes]], None]] = {
 """The steps that follow BEGIN or EDIT. Each raises its errors before it changes anything."""
 
 
-def _revision_in(data: Any) -> int:
+def _header_in(data: Any) -> Header:
     is_map = isinstance(data, Value) and data.kind is REVISIONED_MAP
-    return decode_header(data.metadata).revision if is_map else 0
+    return decode_header(data.metadata) if is_map else Header()
 
 
-def begin(ctx: CommandContext, revision: int = 0) -> RevisionedMap:
-    """Return an empty map that is being loaded. It is not stored yet."""
-    target = RevisionedMap(ctx, new_value(REVISIONED_MAP, ctx.rows))
-    target.header = Header(revision, is_loading=True)
+def _numbering_after(ctx: CommandContext, replaced: Header) -> Numbering:
+    """Return what is known of a copy that takes the place of a map, before its own source is."""
+    is_long = ctx.format >= WITH_GUARDED_STORES and numbering.may_have_shown_long(replaced)
+    return Numbering.LONG if is_long else Numbering.UNKNOWN
+
+
+def begin(ctx: CommandContext, replaced: Any = None) -> RevisionedMap:
+    """Return an empty map that is being loaded, to take the place of a value. It is not stored yet."""
+    target, old = RevisionedMap(ctx, new_value(REVISIONED_MAP, ctx.rows)), _header_in(replaced)
+    target.header = Header(
+        old.revision,
+        is_loading=True,
+        numbering=_numbering_after(ctx, old),
+        abandoned=old.abandoned,
+        space=old.space,
+    )
     target.store()
     return target
 
@@ -157,14 +183,17 @@ def load(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise syntax_error()
     if step == BEGIN:
         cell = ctx.cell(key)
-        ctx.put(key, begin(ctx, _revision_in(cell and cell[0])).value.fill())
+        ctx.put(key, begin(ctx, cell and cell[0]).value.fill())
         return OK
     target = RevisionedMap(ctx, ctx.for_update(key, REVISIONED_MAP))
+    header = target.header
+    if header.renumbering is not None:
+        raise CommandError(errors.NOT_A_COPY)
     if step == EDIT:
-        if not target.value.metadata or target.header.deletions or len(target.log) != len(target.index):
+        if not target.value.metadata or header.deletions or len(target.log) != len(target.index):
             raise CommandError(errors.NOT_A_COPY)
-        target.header.is_loading = True
-    elif target.header.is_loading:
+        header.numbering, header.is_loading = _numbering_after(ctx, header), True
+    elif header.is_loading:
         ctx.charge_visits(check_count(ctx, len(words)))
         PARTS[step](target, words)
     else:
@@ -178,7 +207,12 @@ def load(ctx: CommandContext, args: list[bytes]) -> bytes:
 def on_arrival(ctx: CommandContext, key: bytes, replaced: Any) -> None:
     """See `Copying.on_arrival`."""
     target = RevisionedMap(ctx, ctx.for_update(key, REVISIONED_MAP))
-    _jump(target, _revision_in(replaced))
+    header, old = target.header, _header_in(replaced)
+    if Numbering.LONG in (_numbering_after(ctx, header), _numbering_after(ctx, old)):
+        header.numbering = Numbering.LONG
+    header.abandoned, header.space = max(header.abandoned, old.abandoned), old.space
+    is_unseen = header.numbering is Numbering.SHORT and numbering.is_long(old.revision)
+    _jump(target, 0 if is_unseen else old.revision)
     target.store()
     ctx.save(key, target.value)
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.store.errors import CommandError
-from comity.store.types.revisioned import errors, ranges
+from comity.store.types.revisioned import errors, ranges, space
 from comity.store.types.revisioned.layout import ENTRY, NUMBER, NUMBER_BYTES, Span
 from comity.store.types.revisioned.ranges import PAGE_ROWS, Budget, Page, encode_row, row_of
 from comity.store.types.revisioned.requests import (
@@ -44,6 +44,7 @@ class Branch(NamedTuple):
 
 def check_put(target: RevisionedMap, put: Put) -> None:
     """Raise `CommandError` if a put cannot run."""
+    space.check_room(target)
     if put.lease and NUMBER.pack(put.lease) not in target.leases:
         raise CommandError(errors.NO_LEASE)
     if (put.keeps_value or put.keeps_lease) and target.entry_of(put.name) is None:

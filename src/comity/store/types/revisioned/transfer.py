@@ -37,6 +37,7 @@ from comity.store.types.revisioned.layout import (
     POSITION_BYTES,
     Deletion,
     Header,
+    Numbering,
     after_prefix,
     decode_header,
 )
@@ -49,6 +50,7 @@ from comity.store.types.revisioned.loading import (
     LOAD,
     NAMES,
     REVOKE,
+    SHORT,
     UNCOUNTED,
 )
 from comity.store.types.revisioned.ranges import Row, row_of
@@ -62,6 +64,11 @@ STEP_ITEMS, STEP_BYTES = 500, 512 << 10
 """The names or leases, and the bytes, at which a step is full."""
 WINDOW_NAMES = 50_000
 """This many names at a time are copied in the order of the log, to visit its rows in sequence."""
+
+RUNNING_SOURCE = (SHORT, b"0")
+"""The evidence for a source that still serves its clients, so that they have seen no higher revision than it
+has. A cluster accepts it from format 18 on.
+"""
 
 _INDEX, _LOG, _LEASES, _OWNED = 0, 1, 3, 4
 _CURSOR_MARK = b"x"
@@ -91,11 +98,21 @@ def _steps(key: bytes, step: bytes, groups: Iterable[Sequence[bytes | int]]) -> 
         yield LOAD, key, step, *words
 
 
+def _evidence(header: Header) -> Words:
+    """Return the last words of END for a copy of a map."""
+    return (SHORT, b"%d" % header.abandoned) if header.numbering is Numbering.SHORT else ()
+
+
 def load_commands(
-    key: bytes, revision: int | None, rows: Iterable[Row], leases: Iterable[tuple[int, int]]
+    key: bytes,
+    revision: int | None,
+    rows: Iterable[Row],
+    leases: Iterable[tuple[int, int]],
+    evidence: Words = (),
 ) -> Iterator[Words]:
     """Yield the commands that replace a key with a map whose revision is above `revision`. With None, the map
-    stays unfinished. `leases` has IDs and TTLs in seconds, and is read after `rows`.
+    stays unfinished. `leases` has IDs and TTLs in seconds, and is read after `rows`. Without `evidence`, such
+    as `RUNNING_SOURCE`, the map gets long revisions.
     """
     yield LOAD, key, BEGIN
     count = 0
@@ -104,7 +121,7 @@ def load_commands(
         yield command
     yield from _steps(key, LEASES, leases)
     if revision is not None:
-        yield LOAD, key, END, b"%d" % revision, b"%d" % count
+        yield LOAD, key, END, b"%d" % revision, b"%d" % count, *evidence
 
 
 def _exists(header: Header, name: bytes, entry: bytes | None) -> bool:
@@ -128,7 +145,7 @@ def rebuild(key: bytes, value: Value) -> Iterator[Words]:
     windows = (list(each_item(index, start, start + WINDOW_NAMES)) for start in starts)
     rows = chain.from_iterable(_rows(value, header, window) for window in windows)
     leases = chain.from_iterable(map(_lease_of, *leaf) for leaf in value.trees[_LEASES].spans())
-    return load_commands(key, None if header.is_loading else header.revision, rows, leases)
+    return load_commands(key, None if header.is_loading else header.revision, rows, leases, _evidence(header))
 
 
 def _names_of(value: Value, deletion: Deletion) -> list[bytes]:
@@ -136,6 +153,10 @@ def _names_of(value: Value, deletion: Deletion) -> list[bytes]:
     tree = value.trees[_OWNED if deletion.lease else _INDEX]
     found = tree.span_keys(*ranks(tree, deletion.span, deletion.lease))
     return [each[NUMBER_BYTES:] for each in found] if deletion.lease else found
+
+
+def _copied_state(header: Header) -> object:
+    return header.revision, header.is_loading, _evidence(header)
 
 
 def edit_commands(edited: Edited) -> Iterator[Words]:
@@ -149,7 +170,7 @@ def edit_commands(edited: Edited) -> Iterator[Words]:
         raise CannotEditError
     entries = {name: value.trees[_INDEX].get(name) for name in sorted(names)}
     records = {lease: value.trees[_LEASES].get(lease) for lease in edited.changed_keys(_LEASES)}
-    if not (entries or records) and (header.revision, header.is_loading) == (old.revision, old.is_loading):
+    if not (entries or records) and _copied_state(header) == _copied_state(old):
         return
     yield LOAD, key, EDIT
     yield from _steps(key, DELETE, ((name,) for name in entries if not _exists(header, name, entries[name])))
@@ -158,7 +179,7 @@ def edit_commands(edited: Edited) -> Iterator[Words]:
     yield from _steps(key, REVOKE, (NUMBER.unpack(lease) for lease in records if not records[lease]))
     if not header.is_loading:
         count = UNCOUNTED if header.deletions else len(value.trees[_INDEX])
-        yield LOAD, key, END, b"%d" % header.revision, b"%d" % count
+        yield LOAD, key, END, b"%d" % header.revision, b"%d" % count, *_evidence(header)
 
 
 def _facts(commands: Iterable[Words]) -> Iterator[object]:
