@@ -21,6 +21,7 @@ from comity.ops.deploy.programs import Release
 from comity.ops.errors import CommandError
 from comity.ops.hosts.layout import FRONT_SERVICE, NODE_SERVICE
 from comity.ops.hosts.rendering import environment_value, template
+from comity.ops.local.data_dir import FRONT_USER
 from comity.ops.login import Login
 from comity.ops.redis_connection import execute
 from comity.parsing.addresses import join_address
@@ -29,7 +30,7 @@ from comity.server.expectations import EXPECT_FRONT_FILE
 from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.store.command_table import TABLE
 
-USER, EXTRA = "etcd-front", "etcd"
+USER, EXTRA = FRONT_USER, "etcd"
 RULES = (
     *("~etcd:*", "+@connection", "-@dangerous"),
     *(f"+{name.decode().lower()}" for name in sorted(TABLE) if name.startswith(b"REV.")),

@@ -308,6 +308,20 @@ def test_user_of_the_standbys_own_backup_is_neither_changed_nor_deleted(has_back
         assert (admin("ACL LIST") == source("ACL LIST")) != has_backup
 
 
+@pytest.mark.parametrize("name", ["etcd-front", "comity-probe"])
+def test_user_of_a_sites_own_processes_is_copied_only_to_a_standby_that_lacks_it(name):
+    source, admin = admin_of(), admin_of()
+    standby = claimed(admin)
+    run(source, "ACL SETUSER app on >secret", f"ACL SETUSER {name} on >there +@all")
+    assert standby.mirror(catalogue(source)) == []
+    assert Client(admin.cluster)(f"AUTH {name} there") == OK
+    run(admin, f"ACL SETUSER {name} resetpass >here")
+    for change in (f"ACL SETUSER {name} off", f"ACL DELUSER {name}"):
+        run(source, change)
+        assert standby.mirror(catalogue(source)) == []
+        assert Client(admin.cluster)(f"AUTH {name} here") == OK
+
+
 @pytest.mark.slow
 def test_standby_copies_a_source_whose_keyspaces_ignore_settings():
     source, admin = Client(started(1)), Client(started(1))
