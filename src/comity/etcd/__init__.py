@@ -5,7 +5,7 @@
 - `kv.py`, `ranges.py`, `leases.py`, `members.py`, `space.py`: the services. `errors.py` has their errors.
 - `watch/`: the Watch service.
 - `health.py`, `metrics.py`: the pages for probes and for Prometheus.
-- `access.py`: logins and permissions.
+- `access.py`, `token_use.py`, `audit.py`: logins and permissions, the end of idle tokens, and audit records.
 - `link.py`, `lanes.py`, `connections.py`: commands to the cluster, their batches and their connections.
 - `place.py`: the map's keyspace.
 - `importing.py`, `import_source.py`: `comity import` from an etcd.

@@ -51,7 +51,10 @@ class Front:
         space = Space(link, access, members.find_leader)
         self.service = Service(
             unary=values.methods | leases.methods | members.methods | space.methods | access.methods,
-            streaming={"LeaseKeepAlive": leases.keep_alive, "Watch": watches.watch},
+            streaming={
+                "LeaseKeepAlive": access.keeping_token(leases.keep_alive),
+                "Watch": access.keeping_token(watches.watch),
+            },
             pages={"/version": version_page, **Health(link).pages},
             knows=access.knows,
         )

@@ -15,6 +15,10 @@ MAX_CLOCK_SKEW_MS = 5_000
 """The tolerated clock difference between nodes. A token is accepted for this long after it expires."""
 MAX_TOKEN_BYTES = 1024
 MAX_LIFETIME_MS = 366 * 86_400_000
+ETCD_ID_PREFIX = "etcd-"
+"""It begins the ID of a token that a login to etcd's API has yielded."""
+ETCD_IDLE_MS = 3_600_000
+"""Such a token ends when it has not been used for this long; see `comity.etcd.token_use`."""
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True):
@@ -27,6 +31,11 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     """The expiry time, in Unix milliseconds."""
     issued_ms: int = 0
     """The issue time in Unix milliseconds, raised to at least `revocations.tokens_valid_from_ms`."""
+
+    @property
+    def is_only_for_etcd(self) -> bool:
+        """Whether nothing but etcd's API accepts the token."""
+        return self.number.startswith(ETCD_ID_PREFIX)
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -4,12 +4,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 import redis
-from tests.support.etcd_calls import Failure
+from tests.support.etcd_calls import Failure, request_for
+from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
-from comity.etcd import access, options
+from comity.etcd import access, options, token_use
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
 from comity.ops.deploy.fronts import RULES
+from comity.security import tokens
 from comity.security.passwords import argon2_hash
 from comity.server import certificates
 from comity.server.errors import StartError
@@ -109,6 +111,38 @@ def test_access_token_as_a_password_gets_no_successor(closed):
     assert answers(client, READS, given) == {"served"}
     closed.run(f"COMITY.TOKEN REVOKE {number.decode()}")
     assert answers(client, READS, given) == {INVALID_TOKEN}
+
+
+def test_token_of_a_login_is_good_only_for_etcds_api(closed):
+    client = closed.client(closed.front(OWN_LOGIN))
+    token = log_in(client, "app", "secret")
+    for name in ("app", "default"):
+        with pytest.raises(redis.AuthenticationError):
+            closed.redis.execute_command("AUTH", name, token)
+    assert client.call("Authenticate", name="app", password=token) == WRONG_LOGIN
+
+
+def test_aged_token_lasts_only_where_it_is_in_use_but_still_renews_leases(closed, monkeypatch):
+    used, other = (closed.client(closed.front(OWN_LOGIN)) for _ in range(2))
+    token = log_in(used, "app", "secret")
+    assert answers(used, {"LeaseGrant": WRITES["LeaseGrant"]}, token) == {"served"}
+    monkeypatch.setattr(tokens, "ETCD_IDLE_MS", -60_000)  # The nodes call every token aged.
+    assert answers(used, READS, token) == {"served"}
+    assert other.call("LeaseKeepAlive", token=token, ID=1).TTL == 600
+    assert answers(other, READS, token) == {INVALID_TOKEN}
+
+    request = request_for("Watch", {"create_request": {"key": b"k"}})
+    watch = used.start("Watch", [request], [("token", token)])
+    assert not next(watch).canceled
+    monkeypatch.setattr(token_use, "ETCD_IDLE_MS", -1)  # It has lain idle, apart from its stream.
+    assert answers(used, {"Put": WRITES["Put"]}, token) == {"served"}
+    assert next(watch).events
+    watch.cancel()
+    until("the token ends", lambda: answers(used, READS, token) == {INVALID_TOKEN})
+    assert next(used.start("Watch", [request], [("token", token)])).canceled
+
+    lasting = closed.run("COMITY.TOKEN ISSUE app 600")[0].decode()  # Earlier releases gave logins these.
+    assert answers(other, READS, lasting) == {"served"}
 
 
 def test_wrong_passwords_lock_out_only_the_clients_address(closed):

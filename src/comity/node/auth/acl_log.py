@@ -55,23 +55,35 @@ class AclLog:
         """The number of denials by reason since this node started."""
         self._next_entry_id = 0
 
-    def add(self, connection: Connection, reason: str, context: str, name: bytes, user: bytes) -> None:
-        """Record a denial, merging it into a recent identical entry if there is one."""
-        self.counts[reason] += 1
+    def add(
+        self,
+        connection: Connection,
+        reason: str,
+        context: str,
+        name: bytes,
+        user: bytes,
+        *,
+        client: str = "",
+        count: int = 1,
+    ) -> None:
+        """Record `count` denials, merging them into a recent identical entry if there is one. `client`
+        replaces the description of the connection.
+        """
+        self.counts[reason] += count
         limit, now_ms = self.context.settings.number("acllog-max-len"), self.context.wall_ms
         if not limit:
             return
-        name, client = name[:MAX_NAME_BYTES], self.describe_client(connection)
+        name, client = name[:MAX_NAME_BYTES], client or self.describe_client(connection)
         for entry in list(islice(self.entries, MERGE_SEARCH_DEPTH)):
             same = (entry.reason, entry.context, entry.name, entry.user) == (reason, context, name, user)
             if same and now_ms - entry.updated_ms <= MERGE_WINDOW_MS:
-                entry.count += 1
+                entry.count += count
                 entry.updated_ms, entry.client = now_ms, client
                 self.entries.remove(entry)
                 self.entries.appendleft(entry)
                 return
         self.entries.appendleft(
-            Entry(self._next_entry_id, reason, context, name, user, now_ms, now_ms, client=client)
+            Entry(self._next_entry_id, reason, context, name, user, now_ms, now_ms, client, count)
         )
         self._next_entry_id += 1
         while len(self.entries) > limit:

@@ -124,6 +124,13 @@ class AuditTrail:
         if self.enabled and (allowed or not address or self._count_denial(address)):
             self._add_line(kind, user, address, what, allowed)
 
+    def record_denials(self, kind: str, user: bytes, address: str, what: str, count: int) -> None:
+        """Do what `count` calls of `record` for a denied action would, but in bounded time."""
+        if self.enabled:
+            for _ in range(min(count, MAX_DENIALS_PER_S)):
+                self.record(kind, user, address, what, allowed=False)
+            self._denials[host_in(address)] += max(0, count - MAX_DENIALS_PER_S)
+
     def _count_denial(self, address: str) -> bool:
         """Count a denial and return whether to log it. The limit keeps a flood from displacing
         older lines.
@@ -173,16 +180,17 @@ class AuditTrail:
         if request.connection.proxied_group != NO_GROUP:
             return  # The client's own node has audited them.
         for args in map(without_once, commands):
-            if what := self._text_if_selected(find(args[0]) or request.info.command, args):
+            if what := self.text_if_selected(find(args[0]) or request.info.command, args):
                 self.record_for_connection(request.connection, COMMAND, what)
 
     def note_script_command(self, records: list[str], command: Command, args: list[bytes]) -> None:
         """Add a selected command to the records of a script's run, which may yet be discarded."""
-        if what := self._text_if_selected(command, args):
+        if what := self.text_if_selected(command, args):
             # Lines beyond the limit will only be counted as lost, so they need no text.
             records.append(what[:MAX_TEXT_LENGTH] if len(records) < MAX_PENDING_LINES else "")
 
-    def _text_if_selected(self, command: Command, args: list[bytes]) -> str | None:
+    def text_if_selected(self, command: Command, args: list[bytes]) -> str | None:
+        """Return the record of a command, or None unless `comity-audit-commands` selects it."""
         name = name_of(command, args)
         if (patterns := self.audited_commands.get(name)) is None:
             return None
@@ -210,7 +218,7 @@ class AuditTrail:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.IDENTIFY":
-                return None  # Fronts send it every second, and it records logins itself.
+                return None  # Fronts send it every second, and it records their clients itself.
             if command.name == b"COMITY.BACKUP":
                 if not connection.login.take_backup_audit():
                     return None

@@ -148,13 +148,15 @@ class Authenticator:
         if len(self._verified_passwords) > MAX_CACHE_ENTRIES:
             del self._verified_passwords[next(iter(self._verified_passwords))]
 
-    def check_token(self, name: bytes, password: bytes) -> AuthResult:
+    def check_token(self, name: bytes, password: bytes, *, for_etcd: bool = False) -> AuthResult:
         """Check an access token. With the name `default`, it may be that of any user."""
         catalogue = self.control.catalogue
         token = tokens.read(catalogue.token_key, password, self.context.wall_ms)
         if token is None or name not in (token.user, DEFAULT_USER_NAME):
             return AuthResult(None)
-        if revocations.is_token_revoked(catalogue.revoked, token):
+        if revocations.is_token_revoked(catalogue.revoked, token) or (
+            token.is_only_for_etcd and not for_etcd
+        ):
             return AuthResult(None)
         rights = self.access.users.get(token.user)
         return AuthResult(rights if rights is not None and rights.user.enabled else None, token=token)

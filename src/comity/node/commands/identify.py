@@ -2,7 +2,7 @@
 
 COMITY.IDENTIFY checks a client's credentials by the rules of a login at this node. The front passes its
 client's address, so that wrong passwords delay only that client, and `comity-allow` and the audit log apply.
-It can get a token only with a password.
+It can get a token only with a password, and that token is good only for etcd's API.
 """
 
 import re
@@ -14,23 +14,23 @@ from comity.formats import resp
 from comity.keyspaces.catalogue import RESTORED_VERSION, Catalogue, with_tokens
 from comity.keyspaces.write_state import state_of, was_claimed
 from comity.node.auth.acl import DEFAULT_USER_NAME
-from comity.node.clients.audit import LOGIN
 from comity.node.clients.connection import Connection
-from comity.node.commands.authentication import Authenticator, AuthResult
+from comity.node.commands.authentication import MAX_NAME_BYTES, Authenticator, AuthResult
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand, printable
+from comity.node.commands.front_audit import EtcdClient, words_for
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
-from comity.parsing.addresses import join_address
 from comity.security import revocations, tokens
-from comity.security.rights import Permissions
-from comity.store.command_table import TABLE, find
+from comity.security.rights import KEY, Denial, Permissions
+from comity.store.command_table import TABLE
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 
-TOKEN_LIFETIME_MS = tokens.MAX_LIFETIME_MS
-"""etcd's tokens last while they are in use, so some clients never log in again. These end with a password."""
+MAX_COUNT = 1_000_000
+"""The most denials that one report counts for."""
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
-_MAP_COMMANDS = [name for name in TABLE if name.startswith(b"REV.")]
+_FRONT_COMMANDS = [*(name for name in TABLE if name.startswith(b"REV.")), b"INFO"]
+"""The commands whose permissions a front asks for. INFO guards its metrics."""
 
 
 @dataclass(eq=False)
@@ -42,9 +42,10 @@ class IdentifyCommand(Commands):
 
     def __post_init__(self) -> None:
         self.declare(
-            NodeCommand("COMITY.IDENTIFY address map [PASSWORD username password|TOKEN token|CERTIFICATE "
+            NodeCommand("COMITY.IDENTIFY address map [CHECK|RUN commands|DENIED denied-commands count|LOGIN "
+                "certified-user issue-time] [PASSWORD username password|TOKEN token|CERTIFICATE "
                 "username unix-time-milliseconds]", -3, f"{ADMIN_FLAGS} secret", self._identify, "comity",
-                "7.0.0", "Return the user that an etcd client logs in as, and its rights to a map"),
+                "7.0.0", "Return an etcd client's user and its rights to a map, or audit its call"),
             NodeCommand("COMITY.CLUSTERID [cluster-id]", -1, ADMIN_FLAGS, self._cluster_id, "comity", "7.0.0",
                 "Return the cluster's ID, or set it if the cluster has none"),
         )  # fmt: skip
@@ -79,59 +80,110 @@ class IdentifyCommand(Commands):
         """Reply with null, or with: the user, the commands that it may run on the map, a token if a password
         was given, and 1 if there are other users. The reply to a password is empty instead if the cluster
         first had to create its key for tokens.
+
+        CHECK adds the commands that the front must announce with RUN, and 1 for a token that is aged. RUN,
+        DENIED and LOGIN only write records, and reply with OK.
         """
-        host, key, access = printable(args[1]), args[2], self.admission.access
-        if not self.clients.rate_limiter.allows(host):
-            return resp.null(connection.protocol)
+        host = args[1][:128].decode("ascii", "backslashreplace")
+        client = EtcdClient(self.admission.access, connection, host, args[2])
+        null = resp.null(connection.protocol)
+        if not self.clients.rate_limiter.allows(client.host):
+            return null
         match [*map(bytes.upper, args[3:4]), *args[4:]]:
-            case []:
-                rights = access.anonymous_permissions()
-            case [b"TOKEN", token]:
-                rights = self.authenticator.check_token(DEFAULT_USER_NAME, token).permissions
-            case [b"CERTIFICATE", name, issued_ms]:
-                rights = access.certified_permissions(name, integer(issued_ms))
             case [b"PASSWORD", name, password]:
-                return self._log_in(connection, host, key, name, password)
+                return self._log_in(client, name, password)
+            case [b"RUN", names, *credential]:
+                if rights := self._check(client, credential).permissions:
+                    client.record_commands(rights.name, _commands_in(names))
+            case [b"DENIED", names, count, *credential]:
+                found = self._check(client, credential)
+                self._record_denials(
+                    client, found, _commands_in(names), min(max(integer(count), 1), MAX_COUNT)
+                )
+            case [b"LOGIN", name, issued_ms]:
+                if client.access.certified_permissions(name, integer(issued_ms)):
+                    client.record_login(name, "etcd certificate")
+                else:
+                    client.record_failed_logins(name, "etcd certificate")
+            case [b"CHECK", *credential]:
+                found = self._check(client, credential)
+                return (
+                    self._describe_fully(client, found.permissions, found.token)
+                    if found.permissions
+                    else null
+                )
+            case _:
+                rights = self._check(client, args[3:]).permissions
+                return resp.array(self._describe(rights, _allowed(rights, client.key))) if rights else null
+        return resp.OK
+
+    def _check(self, client: EtcdClient, credential: list[bytes]) -> AuthResult:
+        match [*map(bytes.upper, credential[:1]), *credential[1:]]:
+            case []:
+                return AuthResult(client.access.anonymous_permissions())
+            case [b"CERTIFICATE", name, issued_ms]:
+                return AuthResult(client.access.certified_permissions(name, integer(issued_ms)))
+            case [b"TOKEN", token]:
+                found = self.authenticator.check_token(DEFAULT_USER_NAME, token, for_etcd=True)
+                if found.permissions is None:
+                    signed = tokens.read_signed(self.updates.control.catalogue.token_key, token)
+                    client.record_failed_logins(signed.user if signed else b"", "etcd token")
+                return found
             case _:
                 raise CommandError(b"ERR syntax error")
-        return resp.null(connection.protocol) if rights is None else self._describe(rights, key)
 
-    def _describe(self, rights: Permissions, key: bytes, token: bytes = b"") -> bytes:
-        allowed = [name for name in _MAP_COMMANDS if _may_run(rights, name, key)]
-        if (info := find(b"INFO")) is not None and rights.denial(info, [b"INFO"]) is None:
-            allowed.append(b"INFO")  # It guards the front's metrics.
+    def _describe(self, rights: Permissions, allowed: list[bytes], token: bytes = b"") -> list[bytes]:
         has_other_users = len(self.admission.access.users) > 1
         commands = resp.array([resp.bulk(name) for name in allowed])
+        return [resp.bulk(rights.name), commands, resp.bulk(token), resp.integer(int(has_other_users))]
+
+    def _describe_fully(self, client: EtcdClient, rights: Permissions, token: tokens.Token | None) -> bytes:
+        allowed = _allowed(rights, client.key)
+        audited = resp.array([resp.bulk(name) for name in allowed if client.audited_text(name)])
         return resp.array(
-            [resp.bulk(rights.name), commands, resp.bulk(token), resp.integer(int(has_other_users))]
+            [*self._describe(rights, allowed), audited, resp.integer(int(self._is_aged(token)))]
         )
 
-    def _log_in(
-        self, connection: Connection, host: str, key: bytes, name: bytes, password: bytes
-    ) -> bytes | None:
+    def _is_aged(self, token: tokens.Token | None) -> bool:
+        if token is None or not token.is_only_for_etcd:
+            return False
+        return self.context.wall_ms > token.issued_ms + tokens.ETCD_IDLE_MS
+
+    def _record_denials(self, client: EtcdClient, found: AuthResult, names: list[bytes], count: int) -> None:
+        """A call that has its permissions was denied because its token had lain idle."""
+        if (rights := found.permissions) is None:
+            return
+        allowed = _allowed(rights, client.key)
+        if missing := [name for name in names if name not in allowed]:
+            denial = rights.denial(TABLE[missing[0]], words_for(missing[0], client.key))
+            client.record_denials(rights.name, denial or Denial(KEY, client.key), count)
+        elif self._is_aged(found.token):
+            client.record_failed_logins(rights.name, "etcd token", count)
+
+    def _log_in(self, client: EtcdClient, name: bytes, password: bytes) -> bytes | None:
         if not self.updates.control.catalogue.token_key:
-            return self._create_token_key(connection)
+            return self._create_token_key(client.front)
 
         def finish(result: AuthResult) -> bytes:
             rights = result.permissions
-            self.clients.audit.record(LOGIN, name, join_address(host, 0), "etcd", allowed=rights is not None)
             if not result.rejection:
-                self.authenticator.record_attempt(host, name, matched=rights is not None)
+                self.authenticator.record_attempt(client.host, name, matched=rights is not None)
             if rights is None:
-                return resp.null(connection.protocol)
+                client.record_failed_logins(name[:MAX_NAME_BYTES], "etcd")
+                return resp.null(client.front.protocol)
+            client.record_login(name, "etcd")
             # A token gets no successor, which would outlive its expiry and its revocation.
-            return self._describe(
-                rights, key, self._new_token(rights.name) if result.token is None else password
-            )
+            token = self._new_token(rights.name) if result.token is None else password
+            return resp.array(self._describe(rights, _allowed(rights, client.key), token))
 
-        return self.authenticator.verify(connection, host, name, password, finish)
+        return self.authenticator.verify(client.front, client.host, name, password, finish)
 
     def _new_token(self, name: bytes) -> bytes:
         catalogue, now_ms = self.updates.control.catalogue, self.context.wall_ms
         issued_ms = max(now_ms, revocations.tokens_valid_from_ms(catalogue.revoked, name))
-        number = self.context.random_bytes(8).hex()
+        number = tokens.ETCD_ID_PREFIX + self.context.random_bytes(8).hex()
         return tokens.issue(
-            catalogue.token_key, tokens.Token(name, number, now_ms + TOKEN_LIFETIME_MS, issued_ms)
+            catalogue.token_key, tokens.Token(name, number, now_ms + tokens.MAX_LIFETIME_MS, issued_ms)
         )
 
     def _create_token_key(self, connection: Connection) -> bytes | None:
@@ -150,7 +202,15 @@ def _has_predecessor(catalogue: Catalogue) -> bool:
     return catalogue.version >= RESTORED_VERSION or was_claimed(state_of(catalogue))
 
 
+def _commands_in(names: bytes) -> list[bytes]:
+    """Return those of a list with commas that a front asks for."""
+    listed = names.upper().split(b",", len(_FRONT_COMMANDS))
+    return [name for name in _FRONT_COMMANDS if name in listed]
+
+
+def _allowed(rights: Permissions, key: bytes) -> list[bytes]:
+    return [name for name in _FRONT_COMMANDS if _may_run(rights, name, key)]
+
+
 def _may_run(rights: Permissions, name: bytes, key: bytes) -> bool:
-    """A command with too few arguments has no keys to check, so it gets the number that it needs."""
-    command = TABLE[name]
-    return rights.denial(command, [name, key, *[b"0"] * (abs(command.arity) - 2)]) is None
+    return rights.denial(TABLE[name], words_for(name, key)) is None
