@@ -46,6 +46,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - grouping: a request has another reply or effect beside a similar one than alone.
     - expiry: a client has read an expired key, or a TTL has ended too early.
     - revision, lease, watch: a revisioned map has broken a rule of etcd's API, see `revisions`.
+    - reserved: a Redis command has seen or changed etcd's store.
     - fence: a cluster has served rows of a backend that another cluster had attached.
     - verdict: the report of the cluster's health is wrong, see `health_drill`.
     - unexplained: no fault or action explains an error, a delay, a closed connection or an election.

@@ -386,7 +386,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at_ms: int
     node: int
     kind: str = "single"
-    """How it is sent: single, multi, watch, script or mset."""
+    """How it is sent: single, multi, watch, script or mset. A clean-up lists keys, and deletes some."""
     keys: tuple[tuple[int, str], ...] = ()
     command: str = ""
     database: int = 0
@@ -412,6 +412,17 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     spool_bytes: int = 8 << 30
 
 
+class Store(msgspec.Struct, frozen=True, kw_only=True):
+    """An etcd store in the combined workload; see `combined.store`."""
+
+    has_small_limits: bool = False
+    """Whether a few names make a large deletion."""
+    import_ms: tuple[int, int] | None = None
+    """When an import from Redis starts, and when it cuts over."""
+    standby_ms: tuple[int, int] | None = None
+    """When a standby starts, and when it is promoted."""
+
+
 class Combined(msgspec.Struct, frozen=True, kw_only=True):
     """The combined workload; see `combined.plan`."""
 
@@ -419,6 +430,7 @@ class Combined(msgspec.Struct, frozen=True, kw_only=True):
     actions: tuple[Action, ...]
     backup: Backup
     restores_a_node: bool = False
+    store: Store | None = None
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
