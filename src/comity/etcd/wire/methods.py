@@ -56,10 +56,39 @@ BY_JSON_PATH = {
 }
 
 
+_RULES = "comity has no roles; give each user its rules with `comity user add`"
+_ADVICE = {
+    "snapshot": "back up the cluster with `comity backup run`",
+    "hash": "compare the replicas with `comity scrub`",
+    "defragment": "the nodes free space by themselves after a compaction; see `comity status`",
+    "moveleader": "use `comity member transfer`",
+    "transferleadership": "use `comity member transfer`",
+    "downgrade": "see whether a rollback is possible with `comity upgrade status`",
+    "memberadd": "start another front with `comity etcd`, or add a node with `comity member add`",
+    "memberremove": "a front leaves when it stops; remove a node with `comity member remove`",
+    "memberupdate": "use `comity etcd --advertise` for a front, or `comity member update` for a node",
+    "memberpromote": "promote a node with `comity member promote`",
+    "authenable": "require logins with `comity user add --close-default`",
+    "authdisable": "admit clients without a login by `comity cli ACL SETUSER default on nopass`",
+    "useradd": "use `comity user add`",
+    "userget": "use `comity user list`",
+    "userlist": "use `comity user list`",
+    "userdelete": "use `comity user remove`",
+    "userchange": "use `comity user password`",
+    "usergrant": _RULES,
+    "userrevoke": _RULES,
+    "role": _RULES,
+}
+"""What to do instead of a method, by a part of its path's letters, which fits both gRPC and JSON."""
+_OTHER_ADVICE = "`comity manual etcd-api` lists the calls that it serves"
+NO_V2_API = "`comity etcd` has no v2 API, and nothing was changed; switch the client to the API under /v3/"
+
+
 def unimplemented(path: str) -> CallError:
     """Return the refusal of a method that has no handler."""
+    path = path[:200]
+    letters = "".join(filter(str.isalpha, path)).lower()
+    advice = next((text for part, text in _ADVICE.items() if part in letters), _OTHER_ADVICE)
     return CallError(
-        Code.UNIMPLEMENTED,
-        f"comity does not implement {path[:200]}, and nothing was changed; "
-        "it serves etcd's keys, watches and leases, and the comity command manages the cluster",
+        Code.UNIMPLEMENTED, f"comity does not implement {path}, and nothing was changed; {advice}"
     )
