@@ -8,7 +8,23 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import Url
 from comity.etcd.options import DEFAULT_KEYSPACE, DEFAULT_LISTEN, FrontOptions
+from comity.formats.etcd_limits import MAX_REQUEST_BYTES, MAX_TXN_OPS, REQUEST_BYTES, TXN_OPS
 from comity.server.errors import EXIT_USAGE, StartError
+
+MaxRequestBytes = Annotated[
+    int,
+    typer.Option(
+        metavar="BYTES",
+        envvar="ETCD_MAX_REQUEST_BYTES",
+        help=f"Size of a request, up to {MAX_REQUEST_BYTES}.",
+    ),
+]
+MaxTxnOps = Annotated[
+    int,
+    typer.Option(
+        metavar="COUNT", envvar="ETCD_MAX_TXN_OPS", help=f"Operations in a transaction, up to {MAX_TXN_OPS}."
+    ),
+]
 
 
 def etcd(
@@ -29,6 +45,8 @@ def etcd(
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow non-loopback addresses without TLS and a login.")
     ] = False,
+    max_request_bytes: MaxRequestBytes = REQUEST_BYTES,
+    max_txn_ops: MaxTxnOps = TXN_OPS,
     stop_with_parent: Annotated[
         int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
@@ -43,7 +61,9 @@ def etcd(
         comity etcd --url redis://127.0.0.1:7001 --listen 127.0.0.1:2379
     """
     try:
-        options = FrontOptions(url, listen, advertise, name, keyspace, secrets, insecure)
+        options = FrontOptions(
+            url, listen, advertise, name, keyspace, secrets, insecure, max_request_bytes, max_txn_ops
+        )
         if find_spec("aetcd") is None:
             fail(
                 "etcd",

@@ -9,6 +9,7 @@ from functools import partial
 from comity.client.errors import DEFINITE_FAILURES, INDETERMINATE, NotDoneError, reply_code
 from comity.etcd.wire.calls import CallError, Code, TimedOutError
 from comity.formats import phrases
+from comity.formats.etcd_limits import TXN_OPS
 from comity.ops.redis_connection import explain_error
 
 
@@ -39,6 +40,13 @@ permission_denied = _error(Code.PERMISSION_DENIED, "permission denied")
 no_leader = _error(Code.UNAVAILABLE, "no leader")
 """The call was not executed."""
 timed_out = TimedOutError
+_needs_newer_format = partial(
+    CallError,
+    Code.INVALID_ARGUMENT,
+    f"comity: a transaction can have over {TXN_OPS} operations only once the cluster's upgrade is finalized; "
+    "nothing was changed; see `comity upgrade status`",
+)
+"""The front counts operations itself, so the map refuses them only while its format has a lower limit."""
 
 _ERROR_BY_CODE = {
     "REVFUTURE": future_revision,
@@ -50,7 +58,7 @@ _ERROR_BY_CODE = {
     "REVVALUEGIVEN": value_provided,
     "REVLEASEGIVEN": lease_provided,
     "REVDUPLICATE": duplicate_key,
-    "REVTOOMANY": too_many_operations,
+    "REVTOOMANY": _needs_newer_format,
     "OOM": no_space,
     INDETERMINATE: timed_out,
 }

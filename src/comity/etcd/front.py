@@ -20,6 +20,7 @@ from comity.etcd.space import Space
 from comity.etcd.ticks import Ticker
 from comity.etcd.watch.service import Watches
 from comity.etcd.wire.calls import CallError, Service
+from comity.etcd.wire.limits import Limits
 from comity.etcd.wire.server import serve
 from comity.ops.redis_connection import explain_error
 from comity.server.errors import StartError
@@ -46,7 +47,7 @@ class Front:
         self._members = members = Members(link, access, self.url, options.name or urlsplit(self.url).netloc)
         ticker, memory = Ticker(link), Listings(link)
         leases = Leases(link, access, ticker, memory)
-        values = KeyValues(link, access, ticker, memory)
+        values = KeyValues(link, access, ticker, memory, options.max_txn_ops)
         watches = Watches(link, access)
         space = Space(link, access, members.find_leader)
         self.service = Service(
@@ -77,8 +78,14 @@ class Front:
                 self._tls.watch()
                 stack.callback(self._tls.close)
             hosts = (urlsplit(self.url).hostname or "",)
+            limits = Limits(request_bytes=self.options.max_request_bytes, txn_ops=self.options.max_txn_ops)
             server = serve(
-                self._sockets, self.service, log_event=self._log_event, tls=self._tls, allowed_hosts=hosts
+                self._sockets,
+                self.service,
+                log_event=self._log_event,
+                tls=self._tls,
+                limits=limits,
+                allowed_hosts=hosts,
             )
             stack.push_async_callback(server.close)
             await self._wait_for_cluster()

@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 from comity.etcd import errors
 from comity.etcd.connections import Word
 from comity.etcd.wire.calls import CallError
+from comity.formats.etcd_limits import MAX_REQUEST_BYTES
 from comity.units import MIB
 
-MAX_QUEUED_CALLS, MAX_QUEUED_BYTES = 10_000, 64 * MIB
+MAX_QUEUED_CALLS, MAX_QUEUED_BYTES = 10_000, 4 * MAX_REQUEST_BYTES
 MAX_BATCH_BYTES = 2 * MIB
 """A batch takes no further command once it has this size."""
 

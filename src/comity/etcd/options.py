@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from comity.formats.etcd_limits import MAX_REQUEST_BYTES, MAX_TXN_OPS, REQUEST_BYTES, TXN_OPS
 from comity.parsing.addresses import WILDCARD_HOSTS, join_address
 from comity.server.config import is_externally_reachable
 from comity.server.errors import SettingsError
@@ -10,6 +11,11 @@ from comity.server.listener import split_address
 
 DEFAULT_LISTEN = "127.0.0.1:2379"
 DEFAULT_KEYSPACE = "etcd"
+
+
+def _check_limit(flag: str, value: int, highest: int) -> None:
+    if not 1 <= value <= highest:
+        raise SettingsError(f"{flag} {value} is out of range", f"use a number from 1 to {highest}")
 
 
 @dataclass(frozen=True)
@@ -23,8 +29,12 @@ class FrontOptions:
     keyspace: str = DEFAULT_KEYSPACE
     secrets: str = ""
     insecure: bool = False
+    max_request_bytes: int = REQUEST_BYTES
+    max_txn_ops: int = TXN_OPS
 
     def __post_init__(self) -> None:
+        _check_limit("--max-request-bytes", self.max_request_bytes, MAX_REQUEST_BYTES)
+        _check_limit("--max-txn-ops", self.max_txn_ops, MAX_TXN_OPS)
         try:
             host, _ = split_address(self.listen)
         except ValueError as error:

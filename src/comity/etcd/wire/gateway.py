@@ -13,6 +13,7 @@ from comity.etcd.wire.calls import Caller, CallError, Code, Page
 from comity.etcd.wire.json_call import JsonCall
 from comity.etcd.wire.port import Connection
 from comity.etcd.wire.running import caller_with, parse_timeout_s, status_of, stopped, too_large
+from comity.formats.etcd_limits import TXN_OPS
 from comity.server.admin.rebinding import may_be_rebound
 from comity.server.lingering_close import unread_bytes
 
@@ -20,6 +21,8 @@ TURN_BYTES = 256 << 10
 """The most that one connection sends before the loop serves others."""
 TURN_EVENTS = 256
 """The most parts of a request that are read before the loop serves others."""
+JSON_BYTES_PER_OPERATION = 512
+"""The room for the names of the fields of a comparison and two operations."""
 PROBE_PATHS = ("/health", "/livez", "/readyz")
 """These show no data, and load balancers ask for them under any name."""
 
@@ -190,6 +193,8 @@ class Gateway:
             verbs = ("POST", "POST")
         elif path[1:].partition("/")[0] in methods.JSON_PREFIXES:
             raise Refusal(methods.unimplemented(path))
+        elif path.startswith("/v2/"):
+            raise Refusal(CallError(Code.NOT_FOUND, methods.NO_V2_API))
         else:
             raise Refusal(CallError(Code.NOT_FOUND, f"there is no {path[:200]}; etcd's API is under /v3/"))
         if verb.decode() not in verbs:
@@ -197,7 +202,9 @@ class Gateway:
         return method
 
     async def _read_body(self, declared_bytes: int) -> bytes:
-        limit = 2 * self._port.limits.request_bytes  # This leaves room for base64 and the fields' names.
+        limits = self._port.limits
+        # Twice the size leaves room for base64, and for the names of the fields of a usual transaction.
+        limit = 2 * limits.request_bytes + JSON_BYTES_PER_OPERATION * max(0, limits.txn_ops - TXN_OPS)
         if declared_bytes > limit:
             raise Refusal(too_large())
         if self._http.they_are_waiting_for_100_continue:

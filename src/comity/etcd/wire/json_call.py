@@ -71,8 +71,9 @@ class JsonCall(Call):
     async def run(self, body: bytes, response: Response) -> None:
         """Execute the requests in `body`, and send the responses."""
         try:
-            limit = self.connection.port.limits.request_bytes
-            self._requests.extend(json_messages.parse_requests(body, self.method, limit))
+            self._requests.extend(
+                json_messages.parse_requests(body, self.method, self.connection.port.limits)
+            )
         except CallError as error:
             self.end(error)
         if not self.has_ended:

@@ -10,12 +10,15 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from comity.etcd.wire.calls import CallError, Code
+from comity.etcd.wire.limits import Limits
 from comity.etcd.wire.methods import Method
 from comity.etcd.wire.running import too_large
 from comity.parsing import TOO_DEEP, is_json_too_deep
 
 MAX_TOKENS = 50_000
 """The most brackets, commas and quotes in a body, which bounds how long its parsing stalls other clients."""
+TOKENS_PER_OPERATION = 200
+"""With a raised limit on transactions, each place needs this many: for a comparison and two operations."""
 PIECE_BYTES = 16 << 10
 """A larger response is converted in pieces."""
 _BASE64 = re.compile(r"[A-Za-z0-9+/_\r\n-]*={0,2}[\r\n]*")
@@ -37,9 +40,9 @@ _HTTP_STATUS = {
 }
 
 
-def parse_requests(body: bytes, method: Method, max_bytes: int) -> list[Any]:
+def parse_requests(body: bytes, method: Method, limits: Limits) -> list[Any]:
     """Return the requests in a body, of which a unary call has one. Raises `CallError`."""
-    if sum(map(body.count, b'{[]},"')) > MAX_TOKENS:
+    if sum(map(body.count, b'{[]},"')) > max(MAX_TOKENS, TOKENS_PER_OPERATION * limits.txn_ops):
         raise too_large()
     requests = []
     try:
@@ -54,7 +57,7 @@ def parse_requests(body: bytes, method: Method, max_bytes: int) -> list[Any]:
     except (ValueError, TypeError, OverflowError, json_format.ParseError) as error:
         problem = f"the request is no valid {method.request.__name__}, and was not executed: {error}"
         raise CallError(Code.INVALID_ARGUMENT, problem[:500]) from None
-    if any(request.ByteSize() > max_bytes for request in requests):
+    if any(request.ByteSize() > limits.request_bytes for request in requests):
         raise too_large()
     return requests if requests or method.is_streaming else [method.request()]
 

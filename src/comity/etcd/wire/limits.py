@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from comity.formats.etcd_limits import MAX_REQUEST_BYTES, REQUEST_BYTES, TXN_OPS
+
 
 @dataclass(frozen=True)
 class Limits:
@@ -12,16 +14,18 @@ class Limits:
     streams: int = 2048
     """The concurrent calls of one gRPC connection. Clients queue further ones."""
     header_bytes: int = 16 << 10
-    request_bytes: int = 1536 << 10
-    """The size of one request in protobuf's encoding. This is etcd's default."""
+    request_bytes: int = REQUEST_BYTES
+    """The size of one request in protobuf's encoding."""
+    txn_ops: int = TXN_OPS
+    """The operations in a transaction. The handler counts them, and the port leaves room for their JSON."""
     connection_request_bytes: int = 16 << 20
     """The large requests that one gRPC connection has under way. Flow control holds back further ones."""
     port_request_bytes: int = 256 << 20
     """All requests in memory. Beyond this, the connection that has the most is closed, strangers first."""
     stream_reply_bytes: int = 256 << 10
     """A stream is full with this much unsent."""
-    stream_overflow_bytes: int = 64 << 20
-    """A stream ends if its handler sends on with this much unsent."""
+    stream_overflow_bytes: int = 4 * MAX_REQUEST_BYTES
+    """A stream ends if its handler sends on with this much unsent. One event can have two values."""
     connection_reply_bytes: int = 16 << 20
     """With this much unsent on a connection, each stream that has anything unsent is full. With this much in
     unary replies alone, further unary calls wait.
