@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from comity.cli.errors import fail
+from comity.cli.import_etcd import ETCD_SCHEMES
 from comity.cli.import_report import decode_key, key_label
 from comity.cli.options import AsJson
 from comity.cli.progress import pluralize
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 
 MAX_JSON_FINDINGS = 1000
 PROGRESS_INTERVAL_S = 10.0
+NO_ETCD = (
+    "an etcd cannot be compared here; run `comity import etcd://HOST:PORT --dry-run`, which fails "
+    "unless the store is empty or has the same keys and leases"
+)
 
 
 def diff(
@@ -55,6 +60,8 @@ def diff(
     from comity.ops.diff.side import Side
     from comity.ops.transfer.servers import SourceServers, reachable_options
 
+    if a.startswith(ETCD_SCHEMES) or b.startswith(ETCD_SCHEMES):
+        fail("diff", NO_ETCD, 2)
     counts: Counter[str] = Counter()
     listed: list[dict[str, object]] = []
 

@@ -61,6 +61,12 @@ Source = Annotated[
 EtcdKeyspace = Annotated[
     str, typer.Option(help="For an etcd, the keyspace that `comity etcd` serves.", show_default="etcd")
 ]
+EtcdRequestBytes = Annotated[
+    int,
+    typer.Option(
+        metavar="BYTES", help="For an etcd, the limit that its fronts will have.", show_default="1572864"
+    ),
+]
 CountAsReplica = Annotated[
     bool,
     typer.Option("--count-as-replica", help="Let --follow count for the source's min-replicas-to-write."),
@@ -108,6 +114,7 @@ def import_(
     drop_siblings: DropSiblings = False,
     skip_external: SkipExternal = False,
     keyspace: EtcdKeyspace = "",
+    max_request_bytes: EtcdRequestBytes = 0,
 ) -> None:
     """Import keys from a running Redis, Valkey, etcd or comity deployment, or from a file.
 
@@ -132,6 +139,7 @@ def import_(
             is_etcd and (follow or selects)
         ),
         "--keyspace needs the URL of an etcd": keyspace and not is_etcd,
+        "--max-request-bytes needs the URL of an etcd": max_request_bytes and not is_etcd,
         "for an etcd, write etcd:// or etcds:// instead": source.startswith(("http://", "https://")),
         "--replace-all and --standby need --follow": (replace_all or standby) and not follow,
         "--skip-external needs --follow": skip_external and not follow,
@@ -147,7 +155,7 @@ def import_(
         fail("import", mistake, 2)
     if is_etcd:
         with _exit_on_failure(source):
-            return import_from_etcd(source, url, keyspace, overwrite, dry_run, as_json)
+            return import_from_etcd(source, url, keyspace, max_request_bytes, overwrite, dry_run, as_json)
     choices = {"--unencrypted": unencrypted, "--without-passwords": without_passwords}
     choices |= {"--drop-siblings": drop_siblings, "--skip-external": skip_external}
     accepted = tuple(filter(choices.get, choices))

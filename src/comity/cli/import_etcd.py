@@ -10,6 +10,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.progress import pluralize
 from comity.etcd.options import DEFAULT_KEYSPACE, FrontOptions
+from comity.formats.etcd_limits import MAX_TXN_OPS, REQUEST_BYTES, TXN_OPS
 from comity.ops.redis_connection import database_in
 from comity.server.errors import SettingsError
 from comity.system.signals import exit_on_termination
@@ -18,14 +19,26 @@ ETCD_SCHEMES = ("etcd://", "etcds://")
 LEFT_BEHIND = "etcd's users, roles and history are not imported"
 
 
+def _advice_for_fronts(request_bytes: int, txn_ops: int) -> str:
+    """Return what fronts need to accept the requests that the source does, or "" for their defaults."""
+    flags = [f"--max-request-bytes {request_bytes}"] if request_bytes > REQUEST_BYTES else []
+    if txn_ops > TXN_OPS:
+        flags.append(f"--max-txn-ops {min(txn_ops, MAX_TXN_OPS)}")
+    if not flags:
+        return ""
+    rest = "; etcd allows longer transactions than any front" if txn_ops > MAX_TXN_OPS else ""
+    return f"start each `comity etcd` with {' '.join(flags)}{rest}"
+
+
 def import_from_etcd(
-    source: str, url: str, keyspace: str, overwrite: bool, dry_run: bool, as_json: bool
+    source: str, url: str, keyspace: str, request_bytes: int, overwrite: bool, dry_run: bool, as_json: bool
 ) -> None:
     """Run the import, report it, and exit with 1 if the source has changed. Raise as `import_etcd` does."""
     from rich.console import Console
 
     try:
-        keyspace = FrontOptions(keyspace=keyspace or DEFAULT_KEYSPACE).keyspace
+        keyspace, request_bytes = keyspace or DEFAULT_KEYSPACE, request_bytes or REQUEST_BYTES
+        FrontOptions(keyspace=keyspace, max_request_bytes=request_bytes)
     except SettingsError as error:
         fail("import", str(error), 2)
     if database_in(url):
@@ -43,7 +56,15 @@ def import_from_etcd(
             copied += keys
             status.update(f"{copied:,} keys copied")
 
-        done = import_etcd(source, url, keyspace, overwrites=overwrite, dry_run=dry_run, advance=advance)
+        done = import_etcd(
+            source,
+            url,
+            keyspace,
+            overwrites=overwrite,
+            dry_run=dry_run,
+            max_request_bytes=request_bytes,
+            advance=advance,
+        )
     seconds = time.monotonic() - began
     what = f"{pluralize(done.keys, 'key')} and {pluralize(done.leases, 'lease')} of revision {done.revision}"
     if as_json:
@@ -54,5 +75,7 @@ def import_from_etcd(
         typer.echo(f"would import {what}; nothing was written")
     else:
         typer.echo(f"imported {what} in {seconds:.0f} s\n{LEFT_BEHIND}")
+    if advice := _advice_for_fronts(request_bytes, done.txn_ops):
+        typer.echo(advice, err=as_json)
     if done.change:
         fail("import", f"{done.change}; stop its clients, and import again with --overwrite", 1)

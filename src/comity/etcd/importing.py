@@ -18,6 +18,7 @@ from comity.client.topology import LINEARIZABLE
 from comity.etcd import place
 from comity.etcd.errors import RefusedError
 from comity.etcd.import_source import EtcdSource
+from comity.formats.etcd_limits import REQUEST_BYTES
 from comity.ops.connecting import connect
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import explain_error
@@ -44,6 +45,8 @@ class Imported(NamedTuple):
     """The source's revision that was copied."""
     change: str
     """Why the source may have changes that the copy lacks, or ""."""
+    txn_ops: int
+    """See `EtcdSource.txn_ops`."""
 
 
 class _State(NamedTuple):
@@ -168,6 +171,7 @@ def import_etcd(
     *,
     overwrites: bool = False,
     dry_run: bool = False,
+    max_request_bytes: int = REQUEST_BYTES,
     advance: Callable[[int], None] = lambda _keys: None,
 ) -> Imported:
     """Replace the map in a keyspace with the keys and leases of an etcd. Raise `CommandError`, or
@@ -179,6 +183,8 @@ def import_etcd(
             source.pin()
             if not overwrites and (state := target.state()).names not in (0, source.key_count):
                 raise _occupied(state)
+            source.check_sizes(max_request_bytes)
+            txn_ops = source.txn_ops()
             if not dry_run:
                 _copy(source, target, overwrites, advance)
             elif not overwrites and (state.names or state.leases):
@@ -195,4 +201,4 @@ def import_etcd(
         except redis.RedisError as error:
             raise CommandError(f"the destination failed: {explain_error(error)}; {UNCHANGED}", 2) from None
         change = "" if dry_run else _change_of(source)
-        return Imported(source.key_count, source.lease_count, source.revision, change)
+        return Imported(source.key_count, source.lease_count, source.revision, change, txn_ops)

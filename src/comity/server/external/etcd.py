@@ -45,7 +45,6 @@ QUOTA_PARAMETER = re.compile(r"quota-backend-bytes=(-1|[1-9][0-9]{0,18})")
 QUOTA_INTERVAL_S, QUOTA_RETRY_S = 60, 5
 """The interval between reads of a member's quota, which a restart can change, and that after a failure."""
 GRPC_CHANNEL_OPTIONS = [
-    ("grpc.max_receive_message_length", ANSWER_BYTES),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -93,16 +92,17 @@ class DatabaseFull(EngineError):
 class Member:
     """A gRPC channel to one etcd member."""
 
-    def __init__(self, address: str, secure: bool) -> None:
+    def __init__(self, address: str, secure: bool, answer_bytes: int) -> None:
+        options = [*GRPC_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", answer_bytes)]
         self.address = address if re.search(r":\d+$", address) else f"{address}:2379"
         if secure:
             paths = [os.environ.get(f"ETCDCTL_{name}") for name in ("CACERT", "KEY", "CERT")]
             trust = grpc.ssl_channel_credentials(
                 *[read_utf8(path, MAX_LIST_FILE_BYTES, allow_binary=True) if path else None for path in paths]
             )
-            self.channel = grpc.secure_channel(self.address, trust, GRPC_CHANNEL_OPTIONS)
+            self.channel = grpc.secure_channel(self.address, trust, options)
         else:
-            self.channel = grpc.insecure_channel(self.address, GRPC_CHANNEL_OPTIONS)
+            self.channel = grpc.insecure_channel(self.address, options)
         self.kv_stub = rpc.KVStub(self.channel)
         self.secure, self._quota_bytes, self._quota_due_s = secure, 0, 0.0
 
@@ -143,6 +143,8 @@ class Etcd:
     """
 
     takes_trusted_urls = True
+    answer_bytes, timeout_s = ANSWER_BYTES, PATIENCE_S
+    """The limits on the response to a call of `_call`, and on its time."""
     abilities = Abilities(
         linearizable_reads=True,
         compare_and_set=True,
@@ -169,7 +171,7 @@ class Etcd:
             raise ValueError("the URL must look like etcd://[user@]host:2379[,host:2379...][/prefix]")
         secure, self.user, addresses, prefix = found.groups()
         self.prefix = (prefix or "comity").rstrip("/")
-        self.members = [Member(address, bool(secure)) for address in addresses.split(",")]
+        self.members = [Member(address, bool(secure), self.answer_bytes) for address in addresses.split(",")]
         self._member = self.members[0]
         """The member that receives requests. A failure can move on to the next one."""
         self._token = ""
@@ -193,7 +195,7 @@ class Etcd:
                 password = self._password or os.environ.get("ETCDCTL_PASSWORD")
                 login = rpc.AuthenticateRequest(name=self.user, password=password)
                 self._token = rpc.AuthStub(member.channel).Authenticate(login, timeout=PATIENCE_S).token
-            return method(member)(request, timeout=PATIENCE_S, metadata=self._metadata())
+            return method(member)(request, timeout=self.timeout_s, metadata=self._metadata())
         except grpc.RpcError as error:
             details = str(error.details()).removeprefix("etcdserver: ")
         message = f"{member.address}: {details}"[:300]
