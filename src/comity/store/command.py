@@ -140,6 +140,8 @@ class Command:
         """Return whether a call may add data, so that `maxmemory` rejects it."""
         if self.name == b"XGROUP" and len(args) > 1:
             return args[1].upper() in (b"CREATE", b"CREATECONSUMER")
+        if self.name == b"REV.TXN":  # Kubernetes deletes in transactions. A value may look like the keyword.
+            return any(len(word) == 3 and word.upper() == b"PUT" for word in args[2:])
         return "denyoom" in self.flags
 
     @property

@@ -20,6 +20,8 @@ def only_removes(args: list[bytes]) -> bool:
         return transaction_only_removes(decode_exec(args)[1])
     if name == b"XGROUP":
         return len(args) > 1 and args[1].upper() in (b"DESTROY", b"DELCONSUMER")
+    if name == b"REV.TXN":
+        return not TABLE[name].may_add(args)
     return name in REMOVAL_COMMANDS
 
 

@@ -7,9 +7,9 @@ import pytest
 from tests.support.replies import parse_replies
 from tests.support.state_machines import SMALL, Log, Replica
 
+from comity.formats.etcd_stores import FIRST_LONG
 from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.revisioned import renumbering, transfer
-from comity.store.types.revisioned.numbering import FIRST_LONG
 
 NOW_MS = 1_800_000_000_000
 OLD, NEW = WITH_GUARDED_STORES - 1, WITH_GUARDED_STORES

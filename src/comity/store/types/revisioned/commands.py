@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial, wraps
 
+from comity.formats.etcd_stores import is_long
 from comity.store.command import (
     METADATA_ACCESS,
     ONE_KEY,
@@ -220,7 +221,7 @@ def open_map(target: RevisionedMap, args: list[bytes]) -> bytes:
 def _note_short_history(target: RevisionedMap) -> None:
     """Record that a map is short, if it is. It must not be a copy, whose source may have gone on."""
     header = target.header
-    is_news = header.numbering is Numbering.UNKNOWN and not numbering.is_long(header.revision)
+    is_news = header.numbering is Numbering.UNKNOWN and not is_long(header.revision)
     if is_news and target.ctx.format >= WITH_GUARDED_STORES:
         header.numbering, target.is_changed = Numbering.SHORT, True
 

@@ -10,6 +10,7 @@ A copy keeps the quota of the map that it replaces, and both decide whether its 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from comity.formats.etcd_stores import is_long
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
 from comity.store.command import METADATA_ACCESS
@@ -128,7 +129,7 @@ def _end(target: RevisionedMap, words: Sequence[bytes]) -> None:
     header.abandoned = max(header.abandoned, abandoned)
     if is_short and header.numbering is not Numbering.LONG:
         header.numbering = Numbering.SHORT
-        if numbering.is_long(header.revision):  # Unless it comes from a name, no client has seen it.
+        if is_long(header.revision):  # Unless it comes from a name, no client has seen it.
             header.revision = target.last_change
     _jump(target, revision)
     header.is_loading, header.swept = False, None
@@ -211,7 +212,7 @@ def on_arrival(ctx: CommandContext, key: bytes, replaced: Any) -> None:
     if Numbering.LONG in (_numbering_after(ctx, header), _numbering_after(ctx, old)):
         header.numbering = Numbering.LONG
     header.abandoned, header.space = max(header.abandoned, old.abandoned), old.space
-    is_unseen = header.numbering is Numbering.SHORT and numbering.is_long(old.revision)
+    is_unseen = header.numbering is Numbering.SHORT and is_long(old.revision)
     _jump(target, 0 if is_unseen else old.revision)
     target.store()
     ctx.save(key, target.value)

@@ -18,18 +18,13 @@ seen a long revision of it, which its copies carry along:
 A small revision is no evidence: the map may be an old copy of one that has jumped since.
 """
 
+from comity.formats.etcd_stores import FIRST_LONG
 from comity.store.types.revisioned.layout import Header, Numbering
 
-FIRST_LONG = 10**14
 _EPOCH_MS = 1_672_531_200_000
 _SHORT_PER_MS = 50
 _MAX_LEAD = 86_400_000 * _SHORT_PER_MS
 """A short map may be a day ahead of its clock. Beyond that, only a long jump passes its other histories."""
-
-
-def is_long(revision: int) -> bool:
-    """Return whether a revision has more digits than Lua's JSON keeps."""
-    return revision >= FIRST_LONG
 
 
 def short_time(now_ms: int) -> int:
