@@ -8,6 +8,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import Url
 from comity.etcd.options import DEFAULT_KEYSPACE, DEFAULT_LISTEN, FrontOptions
+from comity.etcd.space_options import parse_space_options
 from comity.formats.etcd_limits import MAX_REQUEST_BYTES, MAX_TXN_OPS, REQUEST_BYTES, TXN_OPS
 from comity.server.errors import EXIT_USAGE, StartError
 
@@ -23,6 +24,31 @@ MaxTxnOps = Annotated[
     int,
     typer.Option(
         metavar="COUNT", envvar="ETCD_MAX_TXN_OPS", help=f"Operations in a transaction, up to {MAX_TXN_OPS}."
+    ),
+]
+Quota = Annotated[
+    str,
+    typer.Option(
+        metavar="BYTES",
+        envvar="ETCD_QUOTA_BACKEND_BYTES",
+        help="Set the store's quota. 0 is the default of 2 GiB, and -1 is none.",
+    ),
+]
+CompactionMode = Annotated[
+    str,
+    typer.Option(
+        metavar="MODE",
+        envvar="ETCD_AUTO_COMPACTION_MODE",
+        help="`periodic` or `revision`.",
+        show_default="periodic",
+    ),
+]
+CompactionRetention = Annotated[
+    str,
+    typer.Option(
+        metavar="AMOUNT",
+        envvar="ETCD_AUTO_COMPACTION_RETENTION",
+        help="Set the history to keep: hours, a duration such as 30m, or revisions. 0 keeps all that fits.",
     ),
 ]
 
@@ -47,6 +73,9 @@ def etcd(
     ] = False,
     max_request_bytes: MaxRequestBytes = REQUEST_BYTES,
     max_txn_ops: MaxTxnOps = TXN_OPS,
+    quota_backend_bytes: Quota = "",
+    auto_compaction_mode: CompactionMode = "",
+    auto_compaction_retention: CompactionRetention = "",
     stop_with_parent: Annotated[
         int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
@@ -61,8 +90,9 @@ def etcd(
         comity etcd --url redis://127.0.0.1:7001 --listen 127.0.0.1:2379
     """
     try:
+        space = parse_space_options(quota_backend_bytes, auto_compaction_mode, auto_compaction_retention)
         options = FrontOptions(
-            url, listen, advertise, name, keyspace, secrets, insecure, max_request_bytes, max_txn_ops
+            url, listen, advertise, name, keyspace, secrets, insecure, max_request_bytes, max_txn_ops, space
         )
         if find_spec("aetcd") is None:
             fail(

@@ -87,6 +87,13 @@ class BusyError(CallError):
         super().__init__(Code.RESOURCE_EXHAUSTED, too_many_requests().message)
 
 
+class DiskError(CallError):
+    """A node cannot write to its disk. It gives up its leaderships, so another one may take the write."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, no_leader().message)
+
+
 def translate(error: Exception) -> CallError:
     """Return etcd's error for an error reply, or for the failure of a call whose outcome is known."""
     if isinstance(error, RefusedError):
@@ -96,6 +103,8 @@ def translate(error: Exception) -> CallError:
         return CompactedError(int(str(error).split()[1]))
     if code == "REVBUSY":
         return BusyError()
+    if code == "MISCONF":
+        return DiskError()
     if code == "REVLOADING":
         return CallError(Code.UNAVAILABLE, f"comity: {error}")
     if code == "REVLIMIT":

@@ -1,8 +1,9 @@
 """The options of a front. This module imports no protobuf, so the command can check them without it."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
+from comity.etcd.space_options import SpaceOptions
 from comity.formats.etcd_limits import MAX_REQUEST_BYTES, MAX_TXN_OPS, REQUEST_BYTES, TXN_OPS
 from comity.parsing.addresses import WILDCARD_HOSTS, join_address
 from comity.server.config import is_externally_reachable
@@ -31,6 +32,7 @@ class FrontOptions:
     insecure: bool = False
     max_request_bytes: int = REQUEST_BYTES
     max_txn_ops: int = TXN_OPS
+    space: SpaceOptions = field(default_factory=SpaceOptions)
 
     def __post_init__(self) -> None:
         _check_limit("--max-request-bytes", self.max_request_bytes, MAX_REQUEST_BYTES)
