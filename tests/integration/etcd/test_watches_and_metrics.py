@@ -50,12 +50,13 @@ def test_revoked_lease_arrives_as_one_response_with_previous_values(site):
         ]
 
 
-@pytest.mark.parametrize("loss", ["REV.JUMP etcd:map", "DEL etcd:map"])
+@pytest.mark.parametrize("loss", ["REV.JUMP etcd:map", "REV.LOAD etcd:map BEGIN; REV.LOAD etcd:map END 0 0"])
 def test_watchers_from_before_a_jump_are_cancelled_as_compacted(site, loss):
     client = site.client(front := site.front())
     seen = client.call("Put", key=b"k").header.revision
     current = watch(client, key=b"k")
-    site.run(loss)
+    for command in loss.split(";"):
+        site.run(command)
     cancelled = next(current)
     assert (cancelled.canceled, cancelled.compact_revision > seen + 1) == (True, True)
     late = Json(front.address).follow("Watch", {"create_request": {"key": b"k", "start_revision": seen + 1}})

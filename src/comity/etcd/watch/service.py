@@ -6,8 +6,9 @@ import itertools
 from comity.etcd.access import Access
 from comity.etcd.link import Link
 from comity.etcd.watch.history import History
-from comity.etcd.watch.reader import SharedReader
 from comity.etcd.watch.session import Session
+from comity.etcd.watch.synced import SyncedReader
+from comity.etcd.watch.unsynced import UnsyncedReader
 from comity.etcd.wire.calls import Stream
 
 TICK_S = 1.0
@@ -22,11 +23,12 @@ class Watches:
         self.sessions: dict[Session, None] = {}
         self._link, self._access = link, access
         self._history = History(link)
-        self._reader = SharedReader(self._history)
+        self._synced = SyncedReader(self._history)
+        self._unsynced = UnsyncedReader(self._history, self._synced)
 
     async def watch(self, stream: Stream) -> None:
         """Serve one stream."""
-        session = Session(stream, self._link, self._access, self._history, self._reader)
+        session = Session(stream, self._link, self._access, self._history, self._synced, self._unsynced)
         self.sessions[session] = None
         try:
             await session.run()
@@ -36,7 +38,8 @@ class Watches:
     async def run(self) -> None:
         """Deliver events and progress notifications, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._reader.run())
+            tasks.create_task(self._synced.run())
+            tasks.create_task(self._unsynced.run())
             for number in itertools.count(1):
                 await asyncio.sleep(TICK_S)
                 self.tick(number)

@@ -9,12 +9,14 @@ def scenario(monkeypatch):
     """Run `steps(store, watches)` on a new map, without any timer that could decide the order of events."""
     from tests.unit.etcd.watch.fakes import Map
 
-    from comity.etcd.watch import reader, service, session
+    from comity.etcd.watch import history, service, session, synced, unsynced
 
-    monkeypatch.setattr(reader, "RETRY_S", 0)
+    monkeypatch.setattr(synced, "RETRY_S", 0)
     monkeypatch.setattr(session, "RETRY_S", 0)
-    monkeypatch.setattr(session, "POLL_S", 0)
-    monkeypatch.setattr(reader, "PATIENCE_S", 0)
+    monkeypatch.setattr(unsynced, "RETRY_S", 0)
+    monkeypatch.setattr(unsynced, "POLL_S", 0)
+    monkeypatch.setattr(synced, "PATIENCE_S", 0)
+    monkeypatch.setattr(history, "OLD_WORDS_S", 10**6)
     monkeypatch.setattr(service, "TICK_S", 10**6)
 
     async def main(steps, store):

@@ -5,7 +5,7 @@ import asyncio
 from aetcd.rpc import rpc_pb2 as pb
 
 from comity.etcd import errors
-from comity.etcd.wire.calls import Caller
+from comity.etcd.wire.calls import Caller, CallError, Code
 
 
 async def turns(count):
@@ -25,19 +25,27 @@ def covers(start, end, key):
     return key == start if not end else start <= key and (end == b"\0" or key < end)
 
 
+def covers_any(bounds, key):
+    return sum(bound <= key for bound in bounds) % 2
+
+
 class Map:
     """The link and the access checks of a front, on a list of all changes."""
 
     key = b"map"
 
-    def __init__(self, rng, page_rows=1000):
+    def __init__(self, rng, page_rows=1000, is_old=False):
         self.rng, self.page_rows = rng, page_rows
+        self.is_old = is_old
+        """Whether it is in format 17, which knows neither BOUNDS nor COMPACTED."""
         self.revision, self.compacted = 1, 0
+        self.freed = 0
+        """The revision of the last compaction whose grace has ended."""
         self.rows, self.current = [], {}
         self.has_leader, self.failure_rate = True, 0.0
         self.note_cut_off = lambda: False
         self.denied = {}
-        self.private_reads = 0
+        self.unsynced_reads = self.visits = 0
         self.unswept = None
         """The revision whose events cannot be read yet."""
 
@@ -59,11 +67,17 @@ class Map:
                 self.current[key] = row
             self.rows.append([*row, old] if old else row)
 
+    def compact(self, revision):
+        self.compacted = max(self.compacted, revision)
+        if self.is_old:
+            self.freed = self.compacted
+
     def jump(self):
-        self.revision = self.compacted = self.revision + 1000
+        self.revision = self.compacted = self.freed = self.revision + 1000
 
     def header(self, revision):
-        return pb.ResponseHeader(revision=revision)
+        """Also record the state of compaction for the judge of the response, in two spare fields."""
+        return pb.ResponseHeader(revision=revision, cluster_id=self.compacted, member_id=self.freed)
 
     async def _travel(self):
         await turns(self.rng.choice((1, 1, 2, 15)))
@@ -85,16 +99,24 @@ class Map:
 
     async def read(self, command, key):
         assert command == b"REV.INFO"
+        await self._travel()
         return await self._answer([self.revision, 0, 0, 0, self.compacted])
 
-    async def read_alone(self, command, key, first, _name, start, _to, end, *options):
-        self.private_reads += end != b"\0"
+    async def read_alone(self, command, key, first, *options):
         await self._travel()
+        if options[0] == b"NAME":
+            bounds = [options[1]] if options[3] == b"\0" else [options[1], options[3]]
+        elif self.is_old:
+            raise CallError(Code.UNKNOWN, "comity: syntax error")
+        else:
+            bounds = list(options[2 : 2 + options[1]])
+            assert bounds == sorted(set(bounds))
+        self.unsynced_reads += bounds != [b"\0"]
         for _ in range(40 if b"BLOCK" in options else 0):
             await turns(first > self.revision)
-        if first < self.compacted:
-            raise errors.compacted()
-        held = [row[3] - 1 for row in self.rows if row[3] == self.unswept and covers(start, end, row[0])]
+        if first < (oldest := self.freed if b"COMPACTED" in options else self.compacted):
+            raise errors.CompactedError(oldest)
+        held = [row[3] - 1 for row in self.rows if row[3] == self.unswept and covers_any(bounds, row[0])]
         complete = held[0] if held else self.revision
         if first > complete and b"BLOCK" in options:
             return None
@@ -105,7 +127,9 @@ class Map:
         page, later = rest[skipped : skipped + self.page_rows], rest[skipped + self.page_rows :]
         last = later[0][3] - 1 if later else complete
         done = sum(row[3] == last + 1 for row in rest[: skipped + self.page_rows])
-        rows = [row if b"PREV" in options else row[:6] for row in page if covers(start, end, row[0])]
+        self.visits += len(page)
+        rows = [row for row in page if covers_any(bounds, row[0])]
+        rows = [row if b"PREV" in options and row[3] > oldest else row[:6] for row in rows]
         return await self._answer([self.revision, last, b"%d" % done if done else b"", rows])
 
 

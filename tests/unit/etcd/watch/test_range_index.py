@@ -1,10 +1,11 @@
-"""The index of watched ranges finds what a scan finds."""
+"""The index and the bounds of watched ranges find what a scan finds."""
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.etcd.watch.fakes import covers
+from tests.unit.etcd.watch.fakes import covers, covers_any
 
+from comity.etcd.watch import bounds
 from comity.etcd.watch.index import RangeIndex
 
 pytestmark = pytest.mark.slow
@@ -22,3 +23,18 @@ def test_search_equals_a_scan_of_the_ranges_that_are_left(ranges, keys):
     for key in keys:
         expected = [n for n, (start, end, stays) in enumerate(ranges) if stays and covers(start, end, key)]
         assert sorted(index.find(key)) == expected
+
+
+@given(
+    st.lists(st.tuples(KEYS, KEYS), max_size=6), st.lists(KEYS, min_size=1, max_size=20), st.integers(1, 4)
+)
+def test_bounds_ascend_and_cover_the_ranges_and_only_long_keys_widen_them(ranges, keys, max_bytes):
+    ranges = [(start, end) for start, end in ranges if end in (b"", b"\0") or start < end]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(bounds, "MAX_BOUND_BYTES", max_bytes)
+        found = bounds.bounds_of(ranges)
+    assert found == sorted(set(found))
+    assert all(len(each) <= max_bytes for each in found)
+    for key in keys:
+        is_watched = any(covers(*each, key) for each in ranges)
+        assert covers_any(found, key) == is_watched or (max_bytes < 4 and not is_watched)

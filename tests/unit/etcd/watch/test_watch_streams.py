@@ -6,7 +6,7 @@ import pytest
 from tests.unit.etcd.watch.fakes import Stream, turns, until
 
 from comity.etcd import errors
-from comity.etcd.watch import history
+from comity.etcd.watch import history, unsynced
 from comity.etcd.wire.calls import CallError, Code
 
 pytestmark = pytest.mark.slow
@@ -35,8 +35,8 @@ def test_revision_stays_whole_when_a_sweep_holds_it_up_between_its_parts(scenari
 
         async def read_and_hold_up(*words):
             reply = await read(*words)
-            if store.private_reads <= 2:
-                store.unswept = 2 if store.private_reads == 1 else None
+            if store.unsynced_reads <= 2:
+                store.unswept = 2 if store.unsynced_reads == 1 else None
             return reply
 
         store.read_alone = read_and_hold_up
@@ -147,7 +147,7 @@ def test_current_watchers_share_one_read_and_one_encoding(scenario, monkeypatch)
             await stream.create(key=b"a")
         store.write({b"a": bytes(2 << 20), b"unwatched": b""})
         await until(lambda: all(len(stream.responses) == 40 for stream in streams))
-        assert (len(encoded), store.private_reads) == (1, 0)
+        assert (len(encoded), store.unsynced_reads) == (1, 0)
 
     scenario(steps)
 
@@ -178,3 +178,62 @@ def test_slow_stream_queues_a_bounded_amount_and_delays_nobody(scenario, monkeyp
         assert slow.events() == fast.events()
 
     scenario(steps, page_rows=10)
+
+
+def test_compaction_during_a_stall_spares_a_current_watcher_but_not_a_new_one(scenario):
+    async def steps(store, watches):
+        current, new = Stream(watches), Stream(watches)
+        store.write({b"a": b"1"})
+        await current.create(key=b"a", prev_kv=True)
+        for value in (b"2", b"3"):
+            store.write({b"a": value})
+        store.compact(store.revision)
+        await new.create(key=b"a", start_revision=3)
+        await new.create(key=b"a", start_revision=4, prev_kv=True)
+        await until(lambda: len(current.events()) == 2 and new.events())
+        assert [each.prev_kv.value for each in current.events()] == [b"1", b"2"]
+        assert new.responses[1].compact_revision == 4
+        assert [(each.kv.value, each.HasField("prev_kv")) for each in new.events()] == [(b"3", False)]
+
+    scenario(steps)
+
+
+@pytest.mark.parametrize("obstacle", ["long history", "large revision", "sweep", "full stream"])
+def test_unsynced_watcher_does_not_wait_for_one_that_has_an_obstacle(scenario, monkeypatch, obstacle):
+    monkeypatch.setattr(unsynced, "NEAR_REVISIONS", 0)  # Both wait in one queue.
+
+    async def steps(store, watches):
+        slow, other = Stream(watches), Stream(watches)
+        names = [b"a%d" % number for number in range(1000)]
+        value = bytes(100_000 if obstacle == "full stream" else 0)
+        for some in [names] if obstacle == "large revision" else [[name] for name in names]:
+            store.write(dict.fromkeys(some, value))
+        store.unswept = 2 if obstacle == "sweep" else None
+        first = store.revision + 1 if obstacle in ("long history", "large revision") else 2
+        for _ in range(40):
+            store.write({b"b": b""})
+        await slow.create(key=b"a", range_end=b"b", start_revision=2)
+        if obstacle == "full stream":
+            slow.reading.clear()
+        await other.create(key=b"b", start_revision=first)
+        await until(lambda: len(other.events()) == 40)
+        assert len(slow.events()) < len(names) // 2
+
+    scenario(steps, page_rows=5)
+
+
+def test_streams_that_end_leave_no_watcher_in_any_group(scenario):
+    async def steps(store, watches):
+        for _ in range(100):
+            store.write({b"a": bytes(100_000)})
+        streams = [Stream(watches) for _ in range(3)]
+        streams[0].reading.clear()
+        for stream in streams * 3:
+            stream.ask(create_request={"key": b"a", "start_revision": 2})
+        await until(lambda: watches._unsynced._victims)
+        for stream in streams:
+            stream.task.cancel()
+        await turns(100)
+        assert (watches._unsynced._places, watches._unsynced._victims) == ({}, {})
+
+    scenario(steps, page_rows=5)

@@ -2,10 +2,9 @@
 
 import asyncio
 import time
-from collections import defaultdict
 from collections.abc import Callable
 
-from comity.etcd.watch.history import RETRY_S, Change, Changes, History, in_turns
+from comity.etcd.watch.history import RETRY_S, Change, Changes, History, in_turns, match
 from comity.etcd.watch.index import RangeIndex
 from comity.etcd.watch.watcher import Watcher
 from comity.etcd.wire.calls import CallError
@@ -14,10 +13,10 @@ PATIENCE_S = 0.1
 """How long one large revision may delay the later events of watchers that it does not concern."""
 
 
-class SharedReader:
+class SyncedReader:
     """Offers each change to the watchers that have joined. It reads nothing while there are none.
 
-    A watcher that cannot be served from a page is offered no changes, and must leave and read for itself.
+    A watcher that cannot be served from a page is offered no changes, and must leave and become unsynced.
     """
 
     def __init__(self, history: History) -> None:
@@ -26,9 +25,9 @@ class SharedReader:
         self.taken_revision = 0
         """The end of the page that is being matched, or else `served_revision`."""
         self.is_held_up = False
-        """Whether the reader is busy with a large revision. Watchers that are past it read for themselves."""
+        """Whether the reader is busy with a large revision. Watchers that are past it are unsynced."""
         self.on_advance: dict[Callable[[], None], None] = {}
-        """What to call after each page."""
+        """What to call whenever watchers have advanced."""
         self._history = history
         self._members: dict[Watcher, None] = {}
         self._index: RangeIndex[Watcher] = RangeIndex()
@@ -82,14 +81,18 @@ class SharedReader:
                 await asyncio.sleep(RETRY_S)
                 continue
             if page.compacted:
-                self._skip_to(page.compacted)
+                self._skip_to(page.oldest)
             elif page.last <= self.served_revision < page.revision:  # A large deletion is being swept.
                 self._release_others()
                 await asyncio.sleep(RETRY_S)
             else:
                 await self._serve(page, with_previous)
-            for callback in list(self.on_advance):
-                callback()
+            self.announce()
+
+    def announce(self) -> None:
+        """Call `on_advance`."""
+        for callback in list(self.on_advance):
+            callback()
 
     def _keep_watched(self, changes: list[Change]) -> list[Change]:
         """Thin out a part of a large revision, which no watcher that joins later can then get from here."""
@@ -107,7 +110,7 @@ class SharedReader:
         if is_late and not self.is_held_up and self._history.known_revision > self.served_revision + 1:
             self.is_held_up = True
             for watcher in [each for each in self._members if each not in self._concerned]:
-                watcher.offer(watcher, [])
+                watcher.outlet.offer(watcher, [])
 
     def _advance_to(self, revision: int) -> None:
         self.served_revision, self.is_held_up, self._advanced_s = revision, False, time.monotonic()
@@ -115,19 +118,17 @@ class SharedReader:
 
     def _skip_to(self, revision: int) -> None:
         for watcher in [each for each in self._members if each.next_revision < revision]:
-            watcher.offer(watcher, [])
+            watcher.outlet.offer(watcher, [])
         self.taken_revision = revision - 1
         self._advance_to(revision - 1)
 
     async def _serve(self, page: Changes, with_previous: bool) -> None:
         self.taken_revision = max(self.taken_revision, page.last)
-        matches: defaultdict[Watcher, list[Change]] = defaultdict(list)
-        async for changes in in_turns(page.changes):
-            for change in changes:
-                for watcher in self._index.find(change.key):
-                    matches[watcher].append(change)
+        matches = await match(self._index, page.changes)
         async for watchers in in_turns(list(matches)):
             for watcher in watchers:
                 if watcher in self._members and (changes := watcher.select(matches[watcher])):
-                    watcher.offer(watcher, changes if with_previous or not watcher.wants_previous else [])
+                    watcher.outlet.offer(
+                        watcher, changes if with_previous or not watcher.wants_previous else []
+                    )
         self._advance_to(max(self.served_revision, page.last))
