@@ -7,7 +7,7 @@
 - `health.py`, `metrics.py`: the pages for probes and for Prometheus.
 - `access.py`, `token_use.py`, `audit.py`: logins and permissions, the end of idle tokens, and audit records.
 - `link.py`, `lanes.py`, `connections.py`: commands to the cluster, their batches and their connections.
-- `place.py`: the map's keyspace.
+- `place.py`, `store_id.py`: the map's keyspace, and the ID that clients see.
 - `importing.py`, `import_source.py`: `comity import` from an etcd.
 - `ticks.py`: the map's lease clock and its sweeps.
 """

@@ -1,6 +1,7 @@
 """One front: its services on a port, and the tasks that run beside them."""
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from typing import Any
@@ -30,7 +31,8 @@ from comity.server.tls import Tls
 RETRY_INTERVAL_S = 0.2
 WATCH_INTERVAL_S = 5.0
 """How often the front checks its keyspace, and logs a change of the cluster's state."""
-LEAVE_TIMEOUT_S = 1.0
+LEAVE_TIMEOUT_S = 3.0
+"""It outlasts a usual election, because a front that fails to leave counts as down."""
 
 
 class Front:
@@ -44,7 +46,8 @@ class Front:
         self.url = options.advertised_url(self.port)
         self.link = link = Link(options.url, options.keyspace, self.url)
         self.access = access = Access(link, needs_login=options.needs_login)
-        self._members = members = Members(link, access, self.url, options.name or urlsplit(self.url).netloc)
+        name = options.name or urlsplit(self.url).netloc
+        self._members = members = Members(link, access, self.url, name, self._has_valid_certificate)
         ticker, memory = Ticker(link), Listings(link)
         leases = Leases(link, access, ticker, memory)
         values = KeyValues(link, access, ticker, memory, options.max_txn_ops)
@@ -89,8 +92,8 @@ class Front:
             )
             stack.push_async_callback(server.close)
             await self._wait_for_cluster()
+            stack.push_async_exit(self._leave)
             await self._members.register()
-            stack.push_async_callback(self._leave)
             async with asyncio.TaskGroup() as tasks:
                 for each in self._background:
                     tasks.create_task(each())
@@ -122,6 +125,11 @@ class Front:
             self._log_event("the cluster serves the front")
         self._logged_problem = problem
 
-    async def _leave(self) -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._members.leave(), LEAVE_TIMEOUT_S)
+    def _has_valid_certificate(self) -> bool:
+        return self._tls is None or time.time() < self._tls.expires_s
+
+    async def _leave(self, cause: type[BaseException] | None, *_: object) -> None:
+        """A front that crashes stays in the roster, so that it is missed."""
+        if cause is asyncio.CancelledError:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._members.leave(), LEAVE_TIMEOUT_S)

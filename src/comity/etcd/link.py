@@ -18,6 +18,7 @@ from comity.etcd import errors, place
 from comity.etcd.connections import Ask, Word, open_executor
 from comity.etcd.errors import RefusedError
 from comity.etcd.lanes import Lane, Outcome, Words
+from comity.etcd.store_id import open_store
 
 NO_LEADER_AFTER_S = 3.0
 """How long the cluster may be silent before it counts as leaderless. A usual election takes less."""
@@ -124,7 +125,7 @@ class Link:
         self._executor.close(in_use=True)
 
     async def _open_map(self, ask: Ask) -> None:
-        cluster, revision = await place.open_map(ask, self.keyspace, self.revision)
+        cluster, revision = await open_store(ask, self.keyspace, self.revision)
         self.cluster_id, self.revision = id_of(cluster), max(self.revision, revision)
         if self.keyspace.encode() not in self._executor.members.keyspaces:
             self._executor.members.mark_outdated()

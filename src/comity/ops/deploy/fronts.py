@@ -19,6 +19,7 @@ from comity.ops.deploy.own_settings import derived_key
 from comity.ops.deploy.plan import Plan, refuse
 from comity.ops.deploy.programs import Release
 from comity.ops.errors import CommandError
+from comity.ops.etcd_fronts import forget_fronts
 from comity.ops.hosts.layout import FRONT_SERVICE, NODE_SERVICE
 from comity.ops.hosts.rendering import environment_value, template
 from comity.ops.local.data_dir import FRONT_USER
@@ -102,6 +103,7 @@ def plan_removal(plan: Plan, deployment: Deployment, nodes: Sequence[Node]) -> N
         deployment.save()
         for node in _first_on_each_host(nodes):
             node.host.run(REMOVE)
+        _forget_others(deployment, [])
         deployment.cluster.execute("ACL", "DELUSER", USER)
 
     if port_of(deployment):
@@ -163,10 +165,27 @@ def _update_all(deployment: Deployment, release: Release | None, *, repairs_user
             _update(deployment, node, release)
         except CommandError as error:
             failures.append(str(error))
+    endpoints = [_url(each.address, port_of(deployment)) for each in _first_on_each_host(nodes)]
+    _forget_others(deployment, endpoints)
     if failures:
         refuse("\n".join(failures))
-    endpoints = (join_address(each.address, port_of(deployment)) for each in _first_on_each_host(nodes))
-    deployment.report(f"  etcd's endpoints: {','.join(f'https://{each}' for each in endpoints)}")
+    deployment.report(f"  etcd's endpoints: {','.join(endpoints)}")
+
+
+def _url(host: str, port: int | str) -> str:
+    return f"https://{join_address(host, port)}"
+
+
+def _forget_others(deployment: Deployment, endpoints: Sequence[str]) -> None:
+    """The front of a lost host could not leave. A deployed one is named after its host. If this fails,
+    `comity status` names the front and the remedy.
+    """
+
+    def is_gone(url: str, name: str) -> bool:
+        return url not in endpoints and url == _url(name, url.rpartition(":")[2])
+
+    with suppress(CommandError):
+        forget_fronts(deployment.cluster.execute, is_gone, wants_none=not endpoints)
 
 
 def _password(deployment: Deployment) -> str:

@@ -1,12 +1,14 @@
 """The etcd fronts of `comity up --etcd`."""
 
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from comity.ops.etcd_fronts import forget_fronts
 from comity.ops.local.child import Child
 from comity.ops.local.data_dir import FRONT_PASSWORD, FRONT_USER
 from comity.ops.login import Login, current, login_in
@@ -15,6 +17,11 @@ from comity.parsing import read_password
 
 STOP_TIMEOUT_S = 10.0
 PING_TIMEOUT_S = 1.0
+
+
+def front_name(node: int) -> str:
+    """Return the name of a node's front in etcd's member list."""
+    return f"node-{node}"
 
 
 class Fronts:
@@ -33,6 +40,25 @@ class Fronts:
         """Whether all fronts serve."""
         return all(each.ready and each.running for each in self._children.values())
 
+    def forget_earlier(self, addresses: list[str], *, wants_none: bool) -> None:
+        """Have the nodes at these addresses forget the fronts of an earlier run, which may have died."""
+        self._addresses = addresses
+        if any(self._data.glob("etcd-*.log")):
+            self._forget(lambda name: bool(re.fullmatch(r"node-\d+", name)), wants_none=wants_none)
+
+    def _forget(self, is_gone: Callable[[str], bool], *, wants_none: bool = False) -> None:
+        """If this fails, `comity status` names the fronts and the remedy."""
+        import redis
+
+        from comity.client import Client
+
+        login = self._choose_login().for_redis
+        with (
+            suppress(redis.RedisError, OSError),
+            Client(nodes=self._addresses, protocol=2, decode_responses=True, **login) as client,
+        ):
+            forget_fronts(client.execute_command, lambda _, name: is_gone(name), wants_none=wants_none)
+
     def run_only(self, wanted: Mapping[int, list[str]], nodes: Callable[[int], str]) -> None:
         """Start the `wanted` fronts with their options, and stop all others. `nodes` returns the Redis
         addresses for a front. A front whose options or login have changed starts again.
@@ -44,7 +70,10 @@ class Fronts:
             self._login = login
         base = [sys.executable, "-m", "comity", "etcd", "--stop-with-parent", str(os.getpid())]
         commands = {node: [*base, *options] for node, options in wanted.items()}
+        removed = {front_name(node) for node in self._children.keys() - commands.keys()}
         self._stop([node for node, each in self._children.items() if each.command != commands.get(node)])
+        if removed and self._addresses:
+            self._forget(removed.__contains__)
         for node in sorted(commands.keys() - self._children.keys()):
             variables = {"COMITY_URL": login.url(nodes(node))} | ({"COMITY_CA": login.ca} if login.ca else {})
             log = self._data / f"etcd-{node}.log"
