@@ -9,5 +9,7 @@
 - `link.py`, `lanes.py`, `connections.py`: commands to the cluster, their batches and their connections.
 - `place.py`, `store_id.py`: the map's keyspace, and the ID that clients see.
 - `importing.py`, `import_source.py`: `comity import` from an etcd.
+- `upkeep.py`, `space_options.py`: the store's quota and compaction, and their flags.
+- `renumbering.py`: watches after `comity renumber`.
 - `ticks.py`: the map's lease clock and its sweeps.
 """

@@ -17,9 +17,10 @@ from comity.etcd.members import Members, version_page
 from comity.etcd.metrics import Metrics
 from comity.etcd.options import FrontOptions
 from comity.etcd.ranges import Listings
+from comity.etcd.renumbering import RenewableWatches
 from comity.etcd.space import Space
 from comity.etcd.ticks import Ticker
-from comity.etcd.watch.service import Watches
+from comity.etcd.upkeep import Upkeep
 from comity.etcd.wire.calls import CallError, Service
 from comity.etcd.wire.limits import Limits
 from comity.etcd.wire.server import serve
@@ -51,15 +52,16 @@ class Front:
         ticker, memory = Ticker(link), Listings(link)
         leases = Leases(link, access, ticker, memory)
         values = KeyValues(link, access, ticker, memory, options.max_txn_ops)
-        watches = Watches(link, access)
+        watches = RenewableWatches(link, access)
         space = Space(link, access, members.find_leader)
+        self._upkeep = Upkeep(link, options.space, log_event)
         self.service = Service(
             unary=values.methods | leases.methods | members.methods | space.methods | access.methods,
             streaming={
                 "LeaseKeepAlive": access.keeping_token(leases.keep_alive),
                 "Watch": access.keeping_token(watches.watch),
             },
-            pages={"/version": version_page, **Health(link).pages},
+            pages={"/version": version_page, **Health(link, space.fullness).pages},
             knows=access.knows,
         )
         metrics = Metrics(self.service, link, access, watches)
@@ -69,6 +71,7 @@ class Front:
             ticker.run_sweeps,
             members.run,
             watches.run,
+            self._upkeep.run,
             self._watch_cluster,
         ]
         self._logged_problem = ""
@@ -94,6 +97,7 @@ class Front:
             await self._wait_for_cluster()
             stack.push_async_exit(self._leave)
             await self._members.register()
+            await self._upkeep.check()
             async with asyncio.TaskGroup() as tasks:
                 for each in self._background:
                     tasks.create_task(each())

@@ -4,8 +4,10 @@ so a response is one of a few fixed texts. The front's log says why it is not re
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 
 from comity.etcd.link import Link
+from comity.etcd.space import Fullness
 from comity.etcd.wire.calls import Caller, CallError, Page, PageHandler
 
 TIMEOUT_S = 2.0
@@ -13,13 +15,18 @@ TEXT = "text/plain; charset=utf-8"
 OK, NOT_READY = Page(b"ok\n", 200, TEXT), Page(b"not ready\n", 503, TEXT)
 HEALTHY = Page(b'{"health":"true","reason":""}')
 UNHEALTHY = Page(b'{"health":"false","reason":"RAFT NO LEADER"}', 503)
+NO_SPACE = Page(b'{"health":"false","reason":"ALARM NOSPACE"}', 503)
+LOCAL_TIMEOUT_S = 0.5
+"""How long `/health` waits to learn whether the store is full. Then the last result counts."""
 
 
 class Health:
-    """A front is ready if a linearizable read of its map succeeds."""
+    """A front is ready if a linearizable read of its map succeeds. As in etcd, only `/health` also fails
+    while the store is full, since clients must still reach it to make room.
+    """
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, link: Link, fullness: Fullness) -> None:
+        self._link, self._fullness = link, fullness
         self.pages: dict[str, PageHandler] = {
             "/livez": self._liveness,
             "/readyz": self._readiness,
@@ -40,6 +47,11 @@ class Health:
         return OK if await self._can_read() else NOT_READY
 
     async def _health(self, query: Mapping[str, list[str]], caller: Caller) -> Page:
+        if "NOSPACE" not in query.get("exclude", ()):
+            with suppress(CallError, TimeoutError):
+                await asyncio.wait_for(self._fullness.check(), LOCAL_TIMEOUT_S)
+            if self._fullness.was_full:
+                return NO_SPACE
         # Liveness probes of etcd pass this, so that a lost quorum does not restart the process.
         is_local = query.get("serializable") == ["true"]
         return HEALTHY if is_local or await self._can_read() else UNHEALTHY

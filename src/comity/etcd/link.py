@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import chain
@@ -19,6 +19,7 @@ from comity.etcd.connections import Ask, Word, open_executor
 from comity.etcd.errors import RefusedError
 from comity.etcd.lanes import Lane, Outcome, Words
 from comity.etcd.store_id import open_store
+from comity.formats.etcd_stores import is_long
 
 NO_LEADER_AFTER_S = 3.0
 """How long the cluster may be silent before it counts as leaderless. A usual election takes less."""
@@ -50,7 +51,8 @@ class Link:
         self.member_id = id_of(advertised_url.encode())
         self.cluster_id = 0
         self.revision = 0
-        """The highest revision that this front has seen."""
+        """The highest revision that this front has seen, since any renumbering."""
+        self.on_renumbering: list[Callable[[], None]] = []
         self.problem: Exception | None = None
         """Why the latest pipeline has failed, or None if it has not."""
         self._silent_since_s: float | None = None
@@ -125,7 +127,12 @@ class Link:
         self._executor.close(in_use=True)
 
     async def _open_map(self, ask: Ask) -> None:
-        cluster, revision = await open_store(ask, self.keyspace, self.revision)
+        seen = self.revision
+        cluster, revision = await open_store(ask, self.keyspace, seen)
+        if is_long(seen) and is_long(self.revision) and not is_long(revision):
+            self.revision = 0  # The map would have jumped above `seen`, unless an operator has renumbered it.
+            for callback in self.on_renumbering:
+                callback()
         self.cluster_id, self.revision = id_of(cluster), max(self.revision, revision)
         if self.keyspace.encode() not in self._executor.members.keyspaces:
             self._executor.members.mark_outdated()

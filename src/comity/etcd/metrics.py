@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from comity.etcd.access import Access
 from comity.etcd.health import TEXT, TIMEOUT_S
 from comity.etcd.link import Link
-from comity.etcd.watch.service import Watches
+from comity.etcd.renumbering import RenewableWatches
 from comity.etcd.wire.calls import Caller, CallError, Code, Page, Service
 from comity.node.runtime.metrics import Histogram
 from comity.observe.metrics import cumulative_buckets, process_metrics
@@ -63,7 +63,7 @@ class _Process:
 class Metrics:
     """Counts a service's calls, and answers scrapes."""
 
-    def __init__(self, service: Service, link: Link, access: Access, watches: Watches) -> None:
+    def __init__(self, service: Service, link: Link, access: Access, watches: RenewableWatches) -> None:
         self._link, self._access, self._watches = link, access, watches
         # `rate` misses the events that create a series, so the one for an outage starts at 0.
         methods = (*service.unary, *service.streaming)

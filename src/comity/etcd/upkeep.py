@@ -1,6 +1,7 @@
 """Gives the store its quota and this front's flags, and has it record that its revisions are short.
 
-A front cannot do that just once. The cluster may be finalized later, and the store may be made again.
+A front cannot do that just once. The cluster may be finalized later, and the store may be made again. The
+tick of each check also moves the log's time, by which history is freed, while a full store gets no writes.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from comity.etcd.space_options import SpaceOptions
 from comity.etcd.wire.calls import CallError
 from comity.formats.etcd_stores import MapInfo, is_long
 
-INTERVAL_S = 2.0
+INTERVAL_S = 5.0
 
 
 class Upkeep:
@@ -42,13 +43,15 @@ class Upkeep:
             if info.quota_bytes is None:
                 self._warn_of_old_format()
                 return
-            if info.revision and (self._has_unsent_flags or not info.quota_bytes):
-                await link.write(b"REV.TICK", link.key, b"STORE", *self._flags)
-                self._has_unsent_flags = False
+            if not info.revision:
+                return
+            flags = self._flags if self._has_unsent_flags or not info.quota_bytes else []
+            await link.write(b"REV.TICK", link.key, b"STORE", *flags)
+            self._has_unsent_flags = False
             if info.cluster and not (info.is_short or is_long(info.revision)):
                 await link.write(b"REV.OPEN", link.key, info.cluster, 0)
 
     def _warn_of_old_format(self) -> None:
         if self._would_warn:
             self._would_warn = False
-            self._log_event("the quota and automatic compaction begin once the upgrade is finalized")
+            self._log_event("flags wait for the upgrade")

@@ -181,6 +181,7 @@ MESSAGES = {
     "waiting for the initial members": "Waiting for the other initial members of a new cluster",
     "waiting to raise the data format": "Waiting for all members before upgrading the data of an old release",
     "data format raised": "Upgraded the data of an old release",
+    "flags wait for the upgrade": "The quota and automatic compaction begin once the upgrade is finalized",
     "waiting for the cluster": "The etcd front is waiting for its cluster",
     "the cluster serves the front": "The cluster answers the etcd front",
     "waiting for the backend": "Cannot reach the backend yet",
