@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from comity.cli.errors import fail
+from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import Url
 from comity.etcd.options import DEFAULT_KEYSPACE, DEFAULT_LISTEN, FrontOptions
 from comity.etcd.space_options import parse_space_options
@@ -51,6 +51,10 @@ CompactionRetention = Annotated[
         help="Set the history to keep: hours, a duration such as 30m, or revisions. 0 keeps all that fits.",
     ),
 ]
+Forget = Annotated[
+    str,
+    typer.Option(metavar="URL|all", help="Do not serve, but stop expecting a front that is gone for good."),
+]
 
 
 def etcd(
@@ -76,6 +80,7 @@ def etcd(
     quota_backend_bytes: Quota = "",
     auto_compaction_mode: CompactionMode = "",
     auto_compaction_retention: CompactionRetention = "",
+    forget: Forget = "",
     stop_with_parent: Annotated[
         int, typer.Option(metavar="PID", help="Stop when this parent process exits; 0 disables the check.")
     ] = 0,
@@ -89,6 +94,9 @@ def etcd(
     Example:
         comity etcd --url redis://127.0.0.1:7001 --listen 127.0.0.1:2379
     """
+    if forget:
+        _forget(url, keyspace, forget.rstrip("/"))
+        return
     try:
         space = parse_space_options(quota_backend_bytes, auto_compaction_mode, auto_compaction_retention)
         options = FrontOptions(
@@ -105,3 +113,22 @@ def etcd(
         run_front(options, stop_with_parent, lambda address: typer.echo(f"ready etcd={address}"))
     except StartError as error:
         fail("etcd", str(error), error.code)
+
+
+def _forget(url: str, keyspace: str, front: str) -> None:
+    from comity.ops.etcd_fronts import forget_fronts
+    from comity.ops.redis_connection import one_node
+
+    is_all = front == "all"
+    with exit_on_error("etcd"), one_node(url) as call:
+        if not call("REV.INFO", f"{keyspace}:map")[0]:
+            fail("etcd", f"keyspace {keyspace} holds no etcd store; check --keyspace", EXIT_USAGE)
+        gone = forget_fronts(
+            call, lambda each, _: is_all or each == front, wants_none=is_all, keyspace=keyspace
+        )
+    if not (gone or is_all):
+        fail("etcd", f"keyspace {keyspace} has no such front; `comity status` lists their URLs", EXIT_USAGE)
+    for each in gone:
+        typer.echo(f"forgotten: {each}; if it still runs, it registers again")
+    if is_all:
+        typer.echo(f"keyspace {keyspace} needs no front until one starts; its leases end only while one runs")

@@ -25,6 +25,7 @@ _AREA_TOPICS = {
     "backup": "backup",
     "certificates": "tls",
     "versions": "versions",
+    "etcd fronts": "etcd",
 }
 
 

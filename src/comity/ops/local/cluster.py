@@ -26,7 +26,7 @@ from comity.ops.local.data_dir import (
     node_directories,
     register_supervisor,
 )
-from comity.ops.local.fronts import Fronts
+from comity.ops.local.fronts import Fronts, front_name
 from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
@@ -166,6 +166,7 @@ class LocalCluster:
                 return 0 if self.stopping else 1
             self._update_addresses()
             keyspaces = _report_keyspaces(self._wait_settled())
+            self._fronts.forget_earlier([*map(self.address, numbers)], wants_none=not self._has_fronts)
             self._update_fronts()
             if not self._fronts.wait_ready(READY_TIMEOUT_S, lambda: self.stopping):
                 return 0 if self.stopping else 1
@@ -413,7 +414,7 @@ class LocalCluster:
         """Run a front beside each node, and none beside one that was removed."""
 
         def options(node: int) -> list[str]:
-            words = ["--listen", self.address(node, self._front_offset), "--name", f"node-{node}"]
+            words = ["--listen", self.address(node, self._front_offset), "--name", front_name(node)]
             if self.secrets is not None:
                 words += ["--secrets", str(self.secrets / f"node-{self.node_ids[node]}")]
             return [*words, "--insecure"] if "--insecure" in self.serve_options else words
