@@ -48,11 +48,14 @@ def test_front_refuses_a_request_over_a_limit_without_asking_a_node(site):
 
 
 @pytest.mark.parametrize("kind", [Grpc, Json])
-def test_highest_limits_work(site, kind):
-    front = site.front(max_request_bytes=MAX_REQUEST_BYTES, max_txn_ops=MAX_TXN_OPS)
+@pytest.mark.parametrize(
+    ("size", "count"), [(5 * MIB, 4000), pytest.param(MAX_REQUEST_BYTES, MAX_TXN_OPS, marks=pytest.mark.slow)]
+)
+def test_raised_limits_work(site, kind, size, count):
+    front = site.front(max_request_bytes=size, max_txn_ops=count)
     judge = site.client(front)
     client = judge if kind is Grpc else Json(front.address)
-    put = {"key": b"large", "value": value_of(MAX_REQUEST_BYTES - 20), "prev_kv": True}
+    put = {"key": b"large", "value": value_of(size - 20), "prev_kv": True}
     first = judge.call("Put", **put).header.revision
     value = client.ask("Put", put)["prev_kv"]["value"]
     assert client.ask("Range", {"key": b"large"})["kvs"][0]["value"] == value
@@ -63,11 +66,11 @@ def test_highest_limits_work(site, kind):
     assert TOO_LARGE.message in client.ask("Put", put | {"key": bytes(20)}).message
 
     watch = {"create_request": {**EVERYTHING, "start_revision": first + 2}}
-    absent = [{"key": each["request_put"]["key"], "target": "MOD"} for each in puts(MAX_TXN_OPS)]
-    assert client.ask("Txn", {"compare": absent, "success": puts(MAX_TXN_OPS)})["succeeded"]
+    absent = [{"key": each["request_put"]["key"], "target": "MOD"} for each in puts(count)]
+    assert client.ask("Txn", {"compare": absent, "success": puts(count)})["succeeded"]
     with closing(client.follow("Watch", watch)) as responses:
-        assert len(next(each["events"] for each in responses if "events" in each)) == MAX_TXN_OPS
-    assert TOO_MANY.message in client.ask("Txn", {"success": puts(MAX_TXN_OPS + 1)}).message
+        assert len(next(each["events"] for each in responses if "events" in each)) == count
+    assert TOO_MANY.message in client.ask("Txn", {"success": puts(count + 1)}).message
 
 
 def test_long_transaction_before_the_upgrade_is_finalized_is_refused_with_the_reason(site, monkeypatch):

@@ -7,7 +7,7 @@ from tests.support.revisioned_map import Map
 
 from comity.formats.etcd_limits import MAX_TXN_OPS, MAX_TXN_PARTS, TXN_OPS, is_too_long
 from comity.store.old_formats import WITH_GUARDED_STORES, WITH_REVISIONED_MAPS
-from comity.store.types.revisioned import errors
+from comity.store.types.revisioned import errors, transactions
 
 LIMITS = {
     WITH_REVISIONED_MAPS: (TXN_OPS, errors.TOO_MANY),
@@ -40,6 +40,22 @@ def test_list_may_be_as_long_as_the_format_allows(number, kind):
 )
 def test_rest_of_an_oversized_transaction_is_not_parsed(text):
     assert Map()(f"{text} NONSENSE") == errors.TOO_LONG.decode()
+
+
+def test_long_transaction_needs_neither_further_pages_nor_a_sweep(monkeypatch):
+    call, count = Map(), 1500
+    call.fill(count)
+
+    def for_each_name(operation):
+        return call("TXN THEN" + "".join(f" {operation.format(f'n{at:05}')}" for at in range(count)))
+
+    assert {(each[3], len(each[4])) for each in for_each_name("RANGE {}")[2]} == {(b"", 1)}
+    with monkeypatch.context() as patch:
+        patch.setattr(transactions, "MAX_SCANNED_NAMES", count - 1)
+        assert for_each_name("DELETE {} PREFIX") == errors.TOO_MANY_SPANS.decode()
+    deletions = for_each_name("DELETE {} PREFIX PREV")[2]
+    assert {(each[1], each[2], len(each[3])) for each in deletions} == {(1, b"", 1)}
+    assert (len(call.stored().index), call.stored().header.deletions) == (0, ())
 
 
 def _shapes(inner):

@@ -18,6 +18,7 @@ TOO_LONG = (
 BUSY = b"REVBUSY a large deletion is still being swept: nothing was changed; send REV.TICK, and try again"
 TOO_MUCH_COMPARED = b"REVLIMIT the comparisons cover too much data: nothing was changed; compare fewer names"
 TOO_MUCH_OVERLAP = b"REVLIMIT very large deletions overlap: nothing was changed; join them into one"
+TOO_MANY_SPANS = b"REVLIMIT over 256 ranges delete over 100000 names: nothing was changed; use fewer ranges"
 NEEDS_LOG = b"ERR a revisioned map needs a log: nothing was changed; use a raft keyspace"
 NOT_READ_ONLY = b"ERR REV.TXN_RO cannot contain PUT or DELETE: use REV.TXN"
 INVALID_CURSOR = b"ERR invalid cursor"

@@ -7,7 +7,9 @@ every branch and find every error first, and `run` cannot fail.
 from itertools import pairwise
 from typing import NamedTuple
 
+from comity.formats.etcd_limits import MAX_TXN_PARTS, TXN_OPS
 from comity.store.errors import CommandError
+from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.revisioned import errors, ranges, space
 from comity.store.types.revisioned.layout import ENTRY, NUMBER, NUMBER_BYTES, Span
 from comity.store.types.revisioned.ranges import PAGE_ROWS, Budget, Page, encode_row, row_of
@@ -29,6 +31,10 @@ TRANSACTION_BYTES = 4 << 20
 """The page size that the ranges of a transaction share."""
 MAX_SCANNED_NAMES = 100_000
 """The most names that a transaction compares, or counts one by one. That work cannot be split."""
+MAX_SWEPT_SPANS = 256
+"""A transaction with more spans deletes their names at once, because each span that it left to the sweep
+would slow down every later step.
+"""
 _VALUE_VISITS = 10
 """Comparing a value counts as this many names, and as one more for each `_BYTES_PER_VISIT`."""
 _BYTES_PER_VISIT = 512
@@ -90,12 +96,18 @@ class Run:
         self._kept: dict[bytes, bytes | None] = {}
         """The entries that puts keep a part of. A deletion earlier in the transaction may remove one."""
         self._deletions_left = STEP_NAMES
+        self._step_count = 0
 
     def transaction(self, transaction: Transaction) -> bytes:
         branch = self._plan(transaction)
         for each in self._ranges:
             ranges.check(self._map, each)
         self._check_deletions()
+        if self._map.ctx.format >= WITH_GUARDED_STORES:
+            # Otherwise each step of a long transaction could need a page, and a round trip, of its own.
+            further_steps = max(0, self._step_count - TXN_OPS)
+            self._budget.rows += further_steps
+            self._budget.visits += further_steps
         return self._run(branch)
 
     def deletion(self, delete: Delete) -> bytes:
@@ -108,6 +120,7 @@ class Run:
     def _plan(self, transaction: Transaction) -> Branch:
         holds = all(map(self._holds, transaction.comparisons))
         chosen = transaction.then if holds else transaction.otherwise
+        self._step_count += len(chosen)
         return Branch(
             holds,
             [self._plan(each) if isinstance(each, Transaction) else self._check(each) for each in chosen],
@@ -132,7 +145,11 @@ class Run:
         sizes = list(map(self._map.size_of, self._spans))
         if sum(sizes) > STEP_NAMES and self._map.header.deletions:
             raise CommandError(errors.BUSY)
-        if sum(sizes) > MAX_SCANNED_NAMES:
+        if len(sizes) > MAX_SWEPT_SPANS and self._map.ctx.format >= WITH_GUARDED_STORES:
+            if sum(sizes) > MAX_SCANNED_NAMES:
+                raise CommandError(errors.TOO_MANY_SPANS)
+            self._deletions_left = MAX_SCANNED_NAMES + MAX_TXN_PARTS
+        elif sum(sizes) > MAX_SCANNED_NAMES:
             spans = [span for span, size in zip(self._spans, sizes, strict=True) if size]
             if any(a.overlaps(b) for a, b in pairwise(sorted(spans, key=lambda span: span.start))):
                 raise CommandError(errors.TOO_MUCH_OVERLAP)
