@@ -3,8 +3,6 @@
 import json
 import shlex
 import signal
-import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -13,6 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 from tests.support.cli_output import run_cli
+from tests.support.followers import follower
 from tests.support.import_sources import LIBRARY, contents, fill, raw_client, source_server
 from tests.support.real_nodes import running_node
 from tests.support.reference_server import server_program
@@ -36,18 +35,6 @@ def private_directories(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("COMITY_URL", raising=False)
-
-
-@contextmanager
-def follower(*words):
-    """Run `comity` with these words until it has made its first copy, and yield its process."""
-    command = [sys.executable, "-m", "comity", *words, "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert any(json.loads(line)["phase"] == "following" for line in process.stdout)
-            yield process
-        finally:
-            process.kill()
 
 
 @contextmanager

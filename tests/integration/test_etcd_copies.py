@@ -232,7 +232,7 @@ def test_clients_continue_through_an_undo_and_through_restores(tmp_path):
             each.assert_continues(seen)
 
 
-def test_clients_continue_after_a_forced_promotion_with_lost_writes_and_after_an_export(tmp_path):
+def test_clients_continue_after_a_forced_promotion_with_lost_writes_and_after_an_import():
     with one_node() as (_, url), one_node() as (standby, standby_url), ExitStack() as stack:
         api = stack.enter_context(api_on(url))
         api.fill()
@@ -247,7 +247,8 @@ def test_clients_continue_after_a_forced_promotion_with_lost_writes_and_after_an
             finally:
                 follower.kill()
         wanted = api.contents()
-        output_of("export", tmp_path / "map.rdb", "--url", url)
+        _, new_url = stack.enter_context(one_node())
+        output_of("import", url, "--url", new_url)
         api.put(b"lost")
         assert "etcd:map" in output_of(*comparison, code=1)
         with redis.Redis.from_url(url) as primary:
@@ -261,8 +262,6 @@ def test_clients_continue_after_a_forced_promotion_with_lost_writes_and_after_an
             promoted.assert_continues(seen)
             assert len(rpc.ClusterStub(promoted.channel).MemberList(rpc.MemberListRequest()).members) == 1
 
-        _, new_url = stack.enter_context(one_node())
-        output_of("import", tmp_path / "map.rdb", "--url", new_url)
         with api_on(new_url) as imported:
             assert imported.contents() == wanted
             imported.assert_continues(seen)

@@ -148,11 +148,9 @@ def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0
 
 def _restored_settings(image: Image) -> dict[str, str]:
     left_out = (CLUSTER_ID_SETTING, SESSION_ID_SETTING, *(() if image.keeps_reporting else URL_SETTINGS))
-    return {
-        name: value
-        for name, value in spared.settings_with_marks(image.catalogue).items()
-        if name not in left_out
-    }
+    settings = spared.settings_with_marks(image.catalogue)
+    settings = settings | {f"{name}:{spared.SETTING}": spared.RESERVED for name in image.stores}
+    return {name: value for name, value in settings.items() if name not in left_out}
 
 
 def _restored_claim(space: str, version_jump: int) -> str:

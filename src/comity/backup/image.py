@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
 
-from comity.formats.keyspace_names import key_prefix, label_of
-from comity.keyspaces import databases
+from comity.formats.keyspace_names import key_prefix, label_of, store_key
+from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
+from comity.keyspaces.stores import may_be_store
 from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.messages.backup import Group
 from comity.placement import WHOLE, Shards
@@ -18,12 +19,14 @@ from comity.protocols.quorum.arithmetic import SIBLINGS
 from comity.replica import Committed, EntryKind
 from comity.store.commands.siblings import split_siblings
 from comity.store.commands.two_phase import encode_decide
-from comity.store.engines.layout import HASH_BYTES, Cell
+from comity.store.engines.layout import HASH_BYTES, VALUE, Cell
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.state_machine import StateMachine
+from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.payloads.batches import encode_batch, encode_proposal
-from comity.store.state.probe_keys import without_probe_keys
+from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.state.txn_table import TxnId
+from comity.store.values.value import REVISIONED_MAP, Value
 
 WITH_SIBLING_CONTEXTS = 11
 """The first cluster format whose backups hold all siblings of a key."""
@@ -155,6 +158,22 @@ class Image:
         """The keyspaces stored in external backends, each with its backend URL."""
         groups = (group for name in self.catalogue.shard_maps() for group in self.catalogue.groups_of(name))
         return {group.keyspace: group.options["url"] for group in groups if group.space}
+
+    @cached_property
+    def stores(self) -> list[str]:
+        """The keyspaces of etcd's stores. In format 17, each has no mark, and no key but its map."""
+        if self.catalogue.format >= WITH_GUARDED_STORES:
+            return [name for name in spared.reserved_in(self.catalogue) if name in self.shard_maps]
+        return [name for name in self.shard_maps if may_be_store(self.catalogue, name) and self._is_map(name)]
+
+    def _is_map(self, keyspace: str) -> bool:
+        key, shards = store_key(keyspace), self.shard_maps[keyspace]
+        machine = self.machines.get(shards.group_of(key))
+        cell = machine.context.cell(key) if machine else None
+        if cell is None or not isinstance(cell[VALUE], Value) or cell[VALUE].kind is not REVISIONED_MAP:
+            return False
+        contexts = [self.machines[number].context for number in shards.groups if number in self.machines]
+        return sum(each.keys - count_probe_keys(each.walk) for each in contexts) == 1
 
     @cached_property
     def unprefixed_keyspace(self) -> str:

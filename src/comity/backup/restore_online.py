@@ -32,6 +32,8 @@ def definition_of(image: Image, keyspace: str) -> list[str]:
 
 def mark_in(image: Image, keyspace: str) -> str:
     """Return the mark with which flushes have spared a keyspace."""
+    if keyspace in image.stores:
+        return spared.RESERVED
     is_byzantine = any(
         each.name == keyspace and each.replication == "byzantine" for each in image.groups.values()
     )

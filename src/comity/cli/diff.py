@@ -86,6 +86,9 @@ def diff(
                 fail("diff", f"{name}: {error}", 2)
             numbers.append(options.get("db", database))
         selected = None if numbers == [None, None] else (numbers[0] or 0, numbers[1] or 0)
+        if selected is None and match == "*" and all(side.servers.is_comity for side in sides):
+            for side in sides:
+                side.servers.read_stores(side.servers.find_stores())
         shown_s = time.monotonic()
 
         def advance() -> None:

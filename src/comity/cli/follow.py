@@ -21,6 +21,7 @@ from comity.backup.errors import BackupError
 from comity.cli.import_report import has_all_arrived, left_behind_lines, problem_lines, report_fields
 from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
+from comity.formats.keyspace_names import store_key
 from comity.observe.status import decode_status
 from comity.ops.errors import CommandError
 from comity.ops.follow import choice, markers, redis_block
@@ -38,6 +39,7 @@ from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.report import ImportReport
 from comity.ops.transfer.servers import SourceServers, options_by_address, parse_address
 from comity.ops.transfer.shortfalls import DROP_SIBLINGS, ShortfallError
+from comity.ops.transfer.stores import describe
 from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 from comity.server.errors import StartError
@@ -262,6 +264,11 @@ def _check_destination(
         )
     if is_resuming or options.replace_all:
         return
+    for name in _replaced_stores(servers, target, options.standby):
+        if target.call(0, b"REV.CARD", store_key(name.decode())):
+            raise CommandError(
+                f"--follow would replace {describe(name)} at {url}; pass --replace-all if you want that", 2
+            )
     if has_keys or (options.selects_all and target.libraries()):
         raise CommandError(
             f"the destination {url} has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
@@ -270,9 +277,15 @@ def _check_destination(
         )
 
 
+def _replaced_stores(servers: SourceServers | None, target: Target, is_standby: bool) -> list[bytes]:
+    """Return the destination's etcd stores that the source may replace. A backup is not read yet."""
+    own = target.limits.stores if target.takes_stores else set()
+    return sorted(own if servers is None or is_standby else own.intersection(servers.find_stores()))
+
+
 def _is_known_empty(servers: SourceServers) -> bool:
     try:
-        return not servers.databases() and not servers.unlisted_databases
+        return not (servers.databases() or servers.find_stores()) and not servers.unlisted_databases
     except redis.ResponseError:
         return False
 

@@ -258,6 +258,7 @@ def _copy(
 ) -> None:
     """Check that the import is harmless, copy the data, and verify it."""
     from comity.ops.follow.cutover_record import cutover_objection
+    from comity.ops.importer.comity_source import select_stores
     from comity.ops.importer.guard import Guard
     from comity.ops.importer.left_behind import Setup
 
@@ -267,8 +268,9 @@ def _copy(
         _copy_file(source, target, guard)
     else:
         setup = Setup.of(source.connection(source.masters[0]).call)
+        stores = select_stores(source, target)
         _copy_live(source, target, guard, passes, quiet)
-        target.report.left_behind = setup.missing_from(partial(target.call, 0))
+        target.report.left_behind = [*stores, *setup.missing_from(partial(target.call, 0))]
     target.verify()
     guard.record.finish()
 

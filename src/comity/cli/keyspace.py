@@ -21,7 +21,7 @@ from comity.cli.options import (
 )
 from comity.cli.progress import pluralize
 from comity.formats.keyspace_names import is_database_keyspace
-from comity.formats.phrases import DROP_SIBLINGS, IN_METADATA_GROUP
+from comity.formats.phrases import DROP_SIBLINGS, HOLDS_STORE, IN_METADATA_GROUP
 from comity.observe.status import decode_status
 from comity.observe.tables import format_table
 from comity.ops.errors import CommandError
@@ -244,6 +244,9 @@ def drop(
             show_default=False,
         ),
     ] = None,
+    etcd_store: Annotated[
+        bool, typer.Option("--etcd-store", help="With --delete, confirm that an etcd store is to be deleted.")
+    ] = False,
     wait: Wait = None,
     drop_siblings: DropSiblings = False,
 ) -> None:
@@ -253,6 +256,9 @@ def drop(
     Example:
       comity keyspace drop carts --delete
     """
+    if delete is not False and _holds_store(name, url):
+        _confirm_drop_of_store(name, is_confirmed=bool(delete and etcd_store))
+        delete = True
     if delete is None:
         delete = _prompt_delete_keys(name, url)
     _send_change(url, "DROP", name, "DELETE" if delete else "KEEP", drop_siblings=drop_siblings)
@@ -284,6 +290,24 @@ def _warn_of_backend_shards(name: str, url: str) -> None:
         return  # A new database has one shard.
     if shards > 1:
         typer.echo(f"warning: {describe_backend_shards(name, shards)}", err=True)
+
+
+def _holds_store(name: str, url: str) -> bool:
+    try:
+        return bool(json.loads(execute(url, "KEYSPACE", "INFO", name)).get("is_reserved"))
+    except CommandError:
+        return False  # The drop reports what is wrong.
+
+
+def _confirm_drop_of_store(name: str, *, is_confirmed: bool) -> None:
+    """Exit with an error unless the operator has agreed, or does so on a terminal."""
+    if is_confirmed:
+        return
+    loss = f"keyspace {name!r} {HOLDS_STORE}, with the keys, locks and leases of all its clients"
+    if not (sys.stdin.isatty() and is_interactive()):
+        fail("keyspace", f"{loss}: nothing was done; to delete it, pass --delete --etcd-store", 2)
+    if typer.prompt(f"The {loss}. To delete it, type its name", err=True).strip() != name:
+        fail("keyspace", "that is not its name: nothing was done", 2)
 
 
 def _prompt_delete_keys(name: str, url: str) -> bool:

@@ -1,6 +1,6 @@
 """Imports a running etcd into the map.
 
-The copy is built under another key, read back, and then renamed. So clients see the old map or the whole new
+The copy is built under a hidden key, read back, and then renamed. So clients see the old map or the whole new
 one, and an import that fails changes nothing.
 """
 
@@ -24,6 +24,7 @@ from comity.ops.errors import CommandError
 from comity.ops.redis_connection import explain_error
 from comity.ops.transfer.server_reader import ServerReader
 from comity.protocols.engine.contract import EngineError
+from comity.store.state.probe_keys import make_probe_key
 from comity.store.types.data_type import PAGE_ELEMENTS, Digest, Words
 from comity.store.types.registry import digest_of
 from comity.store.types.revisioned.loading import NAMES
@@ -66,7 +67,7 @@ class _Destination(ServerReader):
 
     def __init__(self, client: Client, keyspace: str) -> None:
         self._client, self._keyspace, self.key = client, keyspace, place.map_key(keyspace)
-        self.draft = f"{keyspace}:importing-{secrets.token_hex(8)}".encode()
+        self.draft = make_probe_key(f"{keyspace}:importing-{secrets.token_hex(8)}".encode())
 
     def _reply_to(self, command: Words) -> Any:
         return self._client.execute_command(command[0].decode(), *command[1:])
@@ -108,6 +109,9 @@ class _Destination(ServerReader):
             if not self._client.exists(self.draft):  # redis-py reports a lost reply as a failed WATCH.
                 raise CommandError(MAYBE_REPLACED, 1)
             with self._client.pipeline() as pipeline, suppress(redis.WatchError):
+                pipeline.watch(self.draft)  # From here on, the commands share one connection.
+                with suppress(redis.ResponseError):  # The last release neither has nor needs this.
+                    pipeline.execute_command("REV.COPYING")
                 if expected is not None:
                     pipeline.watch(self.key)
                     if _State.of(pipeline.execute_command("REV.INFO", self.key)) != expected:

@@ -15,18 +15,7 @@ def may_be_store(catalogue: Catalogue, name: str) -> bool:
     return is_spared and all(each.replication == PROTOCOL for each in catalogue.groups_of(name))
 
 
-def is_store(is_opened: bool, other_keys: int) -> bool:
-    """Return whether such a keyspace is a store, if its `store_key` holds a revisioned map. One that was
-    imported or restored may not have been opened by a front yet.
-    """
-    return is_opened or not other_keys
-
-
 @cache
 def fronts_key(name: str) -> bytes:
     """Return the hidden key under which a store's fronts register."""
     return make_probe_key(f"{name}:fronts".encode())
-
-
-def old_fronts(fields: list[bytes]) -> tuple[str, ...]:
-    return ()

@@ -5,6 +5,7 @@ The state is part of the catalogue. It belongs to one cluster, so no restore or 
 
 from collections.abc import Collection
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, WriteState
@@ -22,22 +23,30 @@ def with_state(catalogue: Catalogue, state: WriteState) -> Catalogue:
     before = state_of(catalogue)
     if state == before:
         return catalogue
-    if (state.is_blocked, state.follower) != (before.is_blocked, before.follower):
+    if _who_may_write(state) != _who_may_write(before):
         state = replace(state, since=catalogue.version + 1)
     return replace(catalogue, writes=state)
 
 
-def blocked(state: WriteState, source: str = "") -> WriteState:
+def _who_may_write(state: WriteState) -> object:
+    return state.is_blocked, state.follower, state.spares_stores
+
+
+def blocked(state: WriteState, source: str = "", spares_stores: bool = False) -> WriteState:
     """Return the state with a write block. While it lasts, a promoted cluster may become a standby again.
 
-    A follower names its `source`, so that after a crash it can tell its own block from an operator's.
+    A follower names its `source`, so that after a crash it can tell its own block from an operator's. A
+    block that `spares_stores` does not weaken one that is in place.
     """
+    is_sparing = spares_stores and not state.follower and (state.spares_stores or not state.is_blocked)
+    state = replace(state, spares_stores=True if is_sparing else UNSET)
     return replace(state, is_blocked=True, source=state.source if was_claimed(state) else source)
 
 
 def lifted(state: WriteState) -> WriteState:
     """Return the state without a write block."""
-    return replace(state, is_blocked=False, source=state.source if was_claimed(state) else "")
+    source = state.source if was_claimed(state) else ""
+    return replace(state, is_blocked=False, source=source, spares_stores=UNSET)
 
 
 def was_claimed(state: WriteState) -> bool:

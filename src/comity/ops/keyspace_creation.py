@@ -11,6 +11,8 @@ from comity.ops.errors import CommandError
 KEYSPACE_TIMEOUT_S = 60.0
 """How long a tool waits for a keyspace that is being dropped or created."""
 RETRY_S = 0.1
+_CANNOT_RESERVE = spared.NEEDS_UPGRADE, phrases.UNKNOWN_MARK
+"""The refusals of a cluster of format 17, from a node of this release and of the last."""
 
 
 def create_keyspace(
@@ -27,8 +29,10 @@ def create_keyspace(
         try:
             send("KEYSPACE", "CREATE", name, *definition, *marking)
         except CommandError as error:
+            if mark == spared.RESERVED and any(each in str(error) for each in _CANNOT_RESERVE):
+                return create_keyspace(send, name, *definition, mark=spared.ALL)  # Its upgrade reserves it.
             if phrases.STILL_BEING_REMOVED not in str(error) or time.monotonic() > deadline_s:
                 raise
             time.sleep(RETRY_S)
         else:
-            return
+            return None

@@ -36,7 +36,11 @@ _IMPLICIT_KEY_COMMANDS = frozenset(
     {*_ALL_KEY_COMMANDS, *_KEY_LISTING_COMMANDS, *_SORT_COMMANDS, b"KEYSPACE", b"COMITY.CHANGES"}
 )
 """Commands that may read or change keys without naming them."""
-_IMPLIED_BY = {"keyspace|reserve": "keyspace|create", "rev.copying": "rev.load"}
+_IMPLIED_BY = {
+    "keyspace|reserve": "keyspace|create",
+    "rev.copying": "rev.load",
+    "comity.writes|blockredis": "comity.writes|block",
+}
 """Commands that need no rule of their own beside another, so that rules which list commands stay valid."""
 _DATABASE_DENIED = "NOPERM No permissions to access database"
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."

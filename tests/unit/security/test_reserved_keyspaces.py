@@ -175,6 +175,18 @@ def test_reservation_does_not_end_by_the_way(admin, command):
     assert admin(f"DEL {KEY}").startswith(REFUSAL)
 
 
+def test_block_for_a_cutover_to_redis_leaves_the_store_writable():
+    admin, put = cluster_with_store(3), f"CLIENT ONCE front %d REV.PUT {KEY} a v"
+    assert admin("COMITY.WRITES BLOCKREDIS") == OK
+    for node in (1, 2, 3):
+        client = Client(admin.cluster, node)
+        assert client(put % node) == [2 + node]
+        assert client("SET k v").startswith("READONLY")
+        assert client(["MSET", fronts_key("etcd"), "v", "k", "v"]).startswith("READONLY")
+    assert admin.pipeline("COMITY.WRITES BLOCK", "COMITY.WRITES BLOCKREDIS") == [OK, OK]
+    assert admin(put % 4).startswith("READONLY")
+
+
 def test_keyspace_with_an_applications_keys_is_not_reserved():
     admin = Client(started(1))
     assert admin.pipeline("SET etcd:own v", "KEYSPACE CREATE etcd SPAREDFROM all") == [OK, OK]

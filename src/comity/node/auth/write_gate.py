@@ -12,7 +12,7 @@ from comity.keyspaces.write_state import OPEN, advanced
 from comity.node.clients.command_info import LOCAL, without_once
 from comity.node.clients.connection import Connection
 from comity.security.databases import KEYSPACE_WRITES
-from comity.store.command_table import find
+from comity.store.command_table import arity_fits, find, keys_of
 
 BLOCKED = (
     "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift URL` ends the block"
@@ -43,6 +43,8 @@ class WriteGate:
     state: WriteState = OPEN
     progress: tuple[str, int] = ("", 0)
     """The follower that has last reported, and the time up to which it has delivered the data."""
+    store_prefixes: tuple[bytes, ...] = ()
+    """The prefixes of the keyspaces that are reserved for etcd's stores."""
 
     @property
     def latest(self) -> WriteState:
@@ -77,4 +79,14 @@ class WriteGate:
         if kind == LOCAL and without_once(args)[0].upper() == b"EXEC":
             writes = any(is_write(queued) for _, queued in connection.multi.commands or ())
             return f"EXECABORT {phrases.DISCARDED}{reason}" if writes else ""
-        return reason if is_write(args) else ""
+        return reason if is_write(args) and not self._is_spared(connection, args) else ""
+
+    def _is_spared(self, connection: Connection, args: list[bytes]) -> bool:
+        """Return whether a write is to a store, which the block leaves writable."""
+        if not self.state.spares_stores or connection.login.follower or connection.next_database:
+            return False
+        words = without_once(args)
+        keys = (
+            keys_of(command, words) if (command := find(words[0])) and arity_fits(command, len(words)) else []
+        )
+        return bool(keys) and all(key.startswith(self.store_prefixes) for key in keys)

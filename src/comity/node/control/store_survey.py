@@ -15,6 +15,7 @@ from comity.formats import resp
 from comity.formats.keyspace_names import store_key
 from comity.keyspaces import spared, stores
 from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.front_roster import roster_key
 from comity.keyspaces.write_state import state_of as write_state_of
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.router import KeyRouter
@@ -38,14 +39,14 @@ Found = dict[str, Contents]
 
 def survey(router: KeyRouter, name: str, done: Callable[[Contents | bytes], None]) -> None:
     """Pass what a keyspace holds to `done`, or the error reply if that is unknown now."""
-    table, key, fronts = router.tables[0], store_key(name), stores.fronts_key(name)
+    table, key = router.tables[0], store_key(name)
     groups = table.owners.get(name.encode(), router.unknown_placeholder).groups
     if router.has_leftover_keys(groups) or any(each.frozen or each.closed_reason for each in groups):
         done(resp.error(f"TRYAGAIN the keys of keyspace '{name}' are moving: nothing was done; try again"))
         return
     reads = [
         (table.route_key(key), [b"REV.INFO", key]),
-        (table.route_key(fronts), [b"HGETALL", fronts]),
+        *((table.route_key(each), [b"HKEYS", each]) for each in (stores.fronts_key(name), roster_key(name))),
         *((group, [b"DBSIZE"]) for group in groups),
     ]
     replies: dict[int, bytes] = {}
@@ -67,9 +68,11 @@ def _contents_of(replies: list[bytes]) -> Contents | bytes:
         has_map, is_opened = bool(info[0]), bool(info[7])
     if error := next((each for each in replies if each[:1] == b"-"), b""):
         return error
-    other_keys = sum(map(_parse, replies[2:])) - has_map
-    old_fronts = stores.old_fronts(_parse(replies[1]))
-    return Contents(has_map and stores.is_store(is_opened, other_keys), other_keys, old_fronts)
+    other_keys = sum(map(_parse, replies[3:])) - has_map
+    unlisted = {*_parse(replies[1])} - {*_parse(replies[2])}  # Only newer fronts join the roster.
+    old_fronts = tuple(sorted(url.decode(errors="replace") for url in unlisted))
+    # No front may have opened a store yet that was imported or restored.
+    return Contents(is_opened or (has_map and not other_keys), other_keys, old_fronts)
 
 
 def _parse(reply: bytes) -> Any:

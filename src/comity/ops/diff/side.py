@@ -70,8 +70,7 @@ class Side:
             return
         scans = [(master, self._match) for master in servers.masters]
         if servers.is_comity:
-            entry = servers.masters[0]
-            scans += comity_source.keyspace_scans(servers.connection(entry), entry, database, self._match)
+            scans += comity_source.keyspace_scans(servers, database, self._match)
         for address, pattern in scans:
             yield from self.scanner.scan_keys(address, database, pattern)
 

@@ -47,10 +47,11 @@ class RdbFile:
 
     def __init__(self, snapshot: Snapshot, flavor: Flavor, *, functions_only: bool = False) -> None:
         self._image, self._at_ms, self._flavor = snapshot.image, snapshot.at_ms, flavor
-        self._keyspaces = [] if functions_only else list(self._image.shard_maps)
-        self.has_field_ttls = not functions_only and any(
-            machine.context.field_expiry.first() is not None for machine in self._image.machines.values()
-        )
+        shard_maps, machines = {} if functions_only else self._image.shard_maps, self._image.machines
+        self._stores = [name for name in shard_maps if name in self._image.stores]
+        self._keyspaces = [name for name in shard_maps if name not in self._stores]
+        groups = {number for name in self._keyspaces for number in shard_maps[name].groups} & machines.keys()
+        self.has_field_ttls = any(machines[each].context.field_expiry.first() is not None for each in groups)
         self.keys_by_database: Counter[int] = Counter()
         """The number of keys in each database that the latest call of `parts` has encoded."""
         self._module_types: set[DataType] = set()
@@ -59,7 +60,7 @@ class RdbFile:
         """The key of an encoded stream that only old servers, or only new ones, can read."""
 
     def warnings(self) -> list[str]:
-        """Return the reasons for which a server may not load what `parts` has encoded, or lack an index."""
+        """Return the reasons for which a server may not load what `parts` has encoded, and what it lacks."""
         found = [
             f"the file has {each.plural}; Redis and Valkey reject the whole file, but comity imports it"
             if each.copying.is_only_in_comity
@@ -76,6 +77,10 @@ class RdbFile:
             f"the file omits the search index {repr(definition.name[:100])[1:]}; repeat its FT.CREATE"
             for home, definition in indexes.all_indexes(self._image.catalogue)
             if home in self._keyspaces
+        ]
+        found += [
+            f"the file holds only Redis's keys, not the etcd store in keyspace '{name}'; a backup has both"
+            for name in self._stores
         ]
         if self._ambiguous_stream is not None:
             name, version = ("Valkey", "9.1") if self._flavor.is_valkey else ("Redis", "8.8")

@@ -25,6 +25,7 @@ from comity.ops.transfer.shortfalls import (
     ShortfallError,
     Shortfalls,
 )
+from comity.ops.transfer.stores import describe
 from comity.ops.transfer.target import Target
 
 KEYSPACES_EVERY_S = 5.0
@@ -66,6 +67,8 @@ class ClusterDuties(Duties):
         self._problems: list[str] = []
         self._byzantine: set[str] = set()
         """The source's Byzantine keyspaces that have been seen."""
+        self._stores: list[bytes] = []
+        """The keyspaces of the source's etcd stores."""
         self._copier = IndexCopier(target, owns_indexes=mirrors)
         self._indexes: Indexes | None = None
         self._retry_at_s = 0.0
@@ -77,6 +80,8 @@ class ClusterDuties(Duties):
         if not self._is_admitted:
             self._admit(catalogue)
             self._is_admitted = True
+        if (stores := self._source.stores()) != self._stores:
+            self._select_stores(stores)
         if self._mirrors:
             self._mirror_keyspaces(catalogue)
         for name in sorted(self._source.byzantine_keyspaces() - self._byzantine):
@@ -87,6 +92,14 @@ class ClusterDuties(Duties):
         if wanted != self._indexes or time.monotonic() >= self._retry_at_s:
             self._copier.copy(wanted)
             self._indexes, self._retry_at_s = wanted, time.monotonic() + KEYSPACES_EVERY_S
+
+    def _select_stores(self, stores: list[bytes]) -> None:
+        if self._target.takes_stores:
+            self._target.copy_stores(stores)
+        else:
+            for name in sorted({*stores} - {*self._stores}):
+                self._tell(f"not copied: {describe(name)}")
+        self._stores = stores
 
     def _admit(self, catalogue: Catalogue) -> None:
         shortfalls.require_accepted(self._shortfalls(catalogue), self._consent.accepted)
@@ -179,6 +192,7 @@ class StandbyDuties(ClusterDuties):
         super().__init__(source, target, tell, True, consent)
         self._standby = Standby(self._call, name, replaces)
         target.greet(self._standby.handshake)
+        target.copy_stores([])  # The standby's marks must follow the primary's.
         self._standby.claim()
         self._shortfall = ""
         if not self._standby.is_established():

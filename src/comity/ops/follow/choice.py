@@ -72,7 +72,7 @@ def open_follower(
         others = options_by_address(options.primary)[1:] if options.primary else []
         segments = from_backup(options.source, options.encryption_key, primary, target, others)
     else:
-        segments = from_cluster(reachable_options(options.source))
+        segments = from_cluster(reachable_options(options.source), target.takes_stores)
     primary_url = options.primary if servers is None else options.source
     primaries = options_by_address(primary_url) if options.standby and primary_url else []
     with closing(segments):

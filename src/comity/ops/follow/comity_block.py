@@ -8,6 +8,7 @@ import msgspec
 from comity.keyspaces.catalogue import WriteState
 from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
 from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.stores import reserved_keyspaces
 
 Call = Callable[..., Any]
 """Sends a command, given as bytes, to any node. It returns the reply, which may be an error."""
@@ -28,14 +29,18 @@ def is_blocked(call: Call) -> bool:
     return not is_error(reply) and msgspec.json.decode(reply, type=WriteState).is_blocked
 
 
-def block(call: Call, source_name: str = "") -> None:
+def block(call: Call, source_name: str = "", *, spares_stores: bool = False) -> None:
     """Block writes. Once this returns, a new recovery point has every write that will ever take effect.
 
-    A follower that is about to claim the cluster gives its `source_name`.
+    A follower that is about to claim the cluster gives its `source_name`. One that copies no etcd store
+    `spares_stores`, which format 17 cannot do.
     Raises `WritesNotBlockedError`, after lifting the block unless it was there before.
     """
     was_blocked = is_blocked(call)
-    reply = call(WRITES, b"BLOCK", *([source_name.encode()] if source_name else []))
+    if spares_stores and reserved_keyspaces(call):
+        reply = call(WRITES, b"BLOCKREDIS")
+    else:
+        reply = call(WRITES, b"BLOCK", *([source_name.encode()] if source_name else []))
     if not is_error(reply):
         return
     reason = str(reply)

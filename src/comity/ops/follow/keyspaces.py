@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from comity import protocols
 from comity.formats.keyspace_names import database_keyspace, is_database_keyspace, key_prefix, number_in_name
-from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
+from comity.formats.phrases import DROP_SIBLINGS, HOLDS_STORE, SPARED_FROM
 from comity.keyspaces import databases, feeds, spared
 from comity.keyspaces.catalogue import DEFAULT, ENGINE, Catalogue, DesiredState
 from comity.keyspaces.migrations import FROZEN, current_spec
@@ -143,7 +143,10 @@ class KeyspaceMirror:
         if state != "active":
             return _changing(name)
         # An external backend may be shared with another cluster.
-        return self._change("DROP", name, "KEEP" if keeps or mode == ENGINE else "DELETE") or _changing(name)
+        problems = self._change("DROP", name, "KEEP" if keeps or mode == ENGINE else "DELETE")
+        if problems and HOLDS_STORE in problems[0]:
+            problems = self._change("DROP", name, "DELETE")
+        return problems or _changing(name)
 
     def _swap(self, catalogue: Catalogue, wanted: dict[str, DesiredState]) -> list[str]:
         """Give each keyspace the database that it has in the source, so that its mode and settings fit."""

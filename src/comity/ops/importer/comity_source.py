@@ -9,7 +9,8 @@ from comity.observe.status import decode_status
 from comity.ops.errors import CommandError
 from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.transfer.connection import BulkConnection, is_error
-from comity.ops.transfer.servers import Address, parse_address
+from comity.ops.transfer.servers import Address, SourceServers, parse_address
+from comity.ops.transfer.stores import describe
 from comity.ops.transfer.target import Target
 from comity.store.leaderless.scan import keyspace_of_pattern
 
@@ -33,6 +34,9 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
         if wanted is None or target.limits.has_keyspace(wanted):
             continue
         info = json.loads(_call(source, b"KEYSPACE", b"INFO", name))
+        if info.get("is_reserved") and name not in target.limits.copied_stores:
+            continue
+        mark = spared.RESERVED if info.get("is_reserved") else info.get("spared_from", spared.ALL)
         words = ["REPLICATION", mode.decode(), "CONSISTENCY", level.decode()]
         for option, value in info.get("options", {}).items():
             words += ["OPTION", option, str(value).lower() if isinstance(value, bool) else str(value)]
@@ -40,11 +44,21 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
             words += ["PARTITION", partition]
             words += ["SHARDS", str(len(info["shards"]))] if partition == "hash" else []
         try:
-            create_keyspace(send, wanted.decode(), *words, mark=info.get("spared_from", spared.ALL))
+            create_keyspace(send, wanted.decode(), *words, mark=mark)
         except CommandError as error:
             target.limits.close_keyspace(wanted, f"create its keyspace on the destination first: {error}")
         else:
             target.limits.add_keyspace(wanted, mode.decode())
+
+
+def select_stores(servers: SourceServers, target: Target) -> list[str]:
+    """Copy the source's etcd stores if the destination takes them. Otherwise describe what is left out."""
+    found = servers.find_stores()
+    if not found or not target.takes_stores:
+        return [*map(describe, found)]
+    servers.read_stores(found)
+    target.copy_stores(found)
+    return []
 
 
 def existing_databases(keyspaces: Any) -> set[int]:
@@ -54,16 +68,15 @@ def existing_databases(keyspaces: Any) -> set[int]:
     return {_database_of(name) for name, *_ in keyspaces}
 
 
-def keyspace_scans(
-    source: BulkConnection, entry: Address, database: int, match: bytes
-) -> list[tuple[Address, bytes]]:
-    """Return the nodes and patterns to scan, in addition to `match` on the `entry` node.
+def keyspace_scans(servers: SourceServers, database: int, match: bytes) -> list[tuple[Address, bytes]]:
+    """Return the nodes and patterns to scan, in addition to `match` on the master.
 
-    A node lists only its own keys of a `gossip` keyspace.
+    A node lists only its own keys of a `gossip` keyspace, and a store only for a pattern that names it.
     """
+    source = servers.connection(entry := servers.masters[0])
     addresses = decode_status(_call(source, b"COMITY.STATUS")).addresses.values()
     nodes = [parse_address(node.redis, entry[0]) for node in addresses if node.redis]
-    scans = []
+    scans = [(entry, name + b":*") for name in servers.stores if not database]
     for name, mode, _, _ in _call(source, b"KEYSPACE", b"LIST"):
         is_named = name != b"default" and not name.startswith(DATABASE_PREFIX)
         if _database_of(name) != database or (is_named and keyspace_of_pattern(match) not in (None, name)):

@@ -157,6 +157,5 @@ def selected_scans(servers: SourceServers, target: Target) -> Iterator[tuple[int
             continue
         scans = [(master, target.match) for master in servers.masters]
         if servers.is_comity:
-            entry = servers.masters[0]
-            scans += comity_source.keyspace_scans(servers.connection(entry), entry, database, target.match)
+            scans += comity_source.keyspace_scans(servers, database, target.match)
         yield from ((database, address, pattern) for address, pattern in scans)

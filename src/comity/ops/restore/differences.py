@@ -53,6 +53,8 @@ class Comparison:
 
     def differences(self) -> Iterator[Difference]:
         """Yield the keys that differ. A key whose expiry time has passed counts as absent from the image."""
+        if stores := [name.encode() for name in self.keyspaces if name in self.image.stores]:
+            self.target.copy_stores(stores)
         for key in live_keys(self.target, self.prefix):
             if (keyspace := self.owns(key)) is not None and not self._is_in_image(keyspace, key):
                 yield Difference(key, None, is_later_write=True)

@@ -19,6 +19,7 @@ from comity.backup.restore_online import (
     restored_siblings,
 )
 from comity.formats.keyspace_names import database_keyspace, key_prefix
+from comity.formats.phrases import HOLDS_STORE
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
 from comity.ops.backup_common import ProgressBar
 from comity.ops.errors import CommandError
@@ -93,6 +94,8 @@ class LiveTarget:
     ) -> tuple[dict[str, int], list[str]]:
         target, notes = self.name, []
         what = self.name or f"database {self.database}"
+        if keyspace in image.stores and not self.name:
+            raise BackupError(f"keyspace {keyspace} {HOLDS_STORE}, which needs a keyspace: pass --as NAME")
         last_event = max((each.number for each in self._events(cluster)), default=0)
         if not target:
             self.check_empty()  # Again, because replaying the backup takes time.
@@ -108,6 +111,8 @@ class LiveTarget:
             if not await_keyspace(members_url(self.url), target):
                 raise BackupError("its keyspace could not be created, or was dropped")
             cluster.read_keyspaces()
+            if keyspace in image.stores:
+                cluster.copy_stores([target.encode()])
             watch = partial(self._require_no_event, cluster, target, last_event)
             count = self._copy(cluster, image, keyspace, bar, watch)
             dropped = restore_siblings(cluster, restored_siblings(image, keyspace, self.name))

@@ -22,6 +22,7 @@ from comity.ops.node_choice import rank_nodes
 from comity.ops.old_servers import require_supported
 from comity.ops.server_identity import server_check
 from comity.ops.transfer.connection import BulkConnection, Command, is_error
+from comity.ops.transfer.stores import COPYING, reserved_keyspaces
 from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 from comity.version import ALLOW_ANY_ORDER
 
@@ -119,6 +120,8 @@ class SourceServers:
         self.layout: object = None
         """A value that changes when a master is replaced or a slot moves."""
         self.is_comity = False
+        self.stores: Sequence[bytes] = ()
+        """The keyspaces of the etcd stores that are read too; see `read_stores`."""
         self.unlisted_databases = ""
         """Why the last result of `databases` may be incomplete, if it may."""
 
@@ -145,8 +148,19 @@ class SourceServers:
                     raise
                 self._without_password.add(address)
                 return self.connection(address, database, spare=spare)
+            if self.stores:
+                connection.call(*COPYING)  # If that is denied, so are the reads.
             self._connections[name] = connection
         return self._connections[name]
+
+    def find_stores(self) -> list[bytes]:
+        """Return the keyspaces of a comity cluster's etcd stores."""
+        return reserved_keyspaces(self.connection(self.masters[0]).call) if self.is_comity else []
+
+    def read_stores(self, keyspaces: Sequence[bytes]) -> None:
+        """Let later commands reach the stores in these keyspaces."""
+        self.stores = keyspaces
+        self.close()
 
     def discover(self) -> None:
         """Find the current masters.
@@ -305,7 +319,7 @@ class SourceServers:
 
     def _may_have_keys(self, master: Address, database: int) -> bool:
         try:
-            return bool(self.connection(master, database).call(b"DBSIZE"))
+            return bool((self.stores and not database) or self.connection(master, database).call(b"DBSIZE"))
         except redis.ResponseError:  # The user may not select it, which matters only if it is to be read.
             return True
 

@@ -121,6 +121,21 @@ class Target:
         self.flush()
         self._links.greet(command)
 
+    @property
+    def takes_stores(self) -> bool:
+        """Whether an import copies etcd's stores: to comity, if it selects every key of every database."""
+        return self.limits.is_comity and self.match == b"*" and self._databases is None
+
+    def copy_stores(self, keyspaces: Iterable[bytes]) -> None:
+        """Name the source's etcd stores that are copied. Only theirs are listed and changed here."""
+        self.flush()
+        self._links.reach_stores()
+        self.limits.copied_stores = set(keyspaces)
+
+    @property
+    def _open_stores(self) -> list[bytes]:
+        return sorted(self.limits.stores & self.limits.copied_stores)
+
     def pin(self) -> bool:
         """Pin `only_database` now, instead of on first use. Return whether the cluster supports that."""
         self._database_error(self.only_database)
@@ -363,7 +378,9 @@ class Target:
     def key_databases(self) -> list[int]:
         """Return the selected databases that may have keys in the destination."""
         self.flush()
-        numbers = sorted({*self._links.databases(), *self.limits.gossip_keyspaces()})
+        numbers = sorted(
+            {*self._links.databases(), *self.limits.gossip_keyspaces(), *([0] if self._open_stores else [])}
+        )
         if self._databases is None:
             return numbers
         return [database for database, number in self._databases.items() if number in numbers]
@@ -379,6 +396,8 @@ class Target:
         if self._database_error(database):
             return
         yield from self.scan(database, self.match)
+        for name in () if self._number(database) else self._open_stores:
+            yield from self.scan(database, name + b":*")
         self.flush()
         for keys in self._replicas.keys(self._number(database), self.match):
             if batch := [key for key in keys if self.wants(database, key)]:

@@ -18,6 +18,7 @@ from comity.formats import phrases
 from comity.ops.transfer.connection import BulkConnection, Command, info_fields, is_error
 from comity.ops.transfer.pins import REPLACED, Pins, TargetReplacedError
 from comity.ops.transfer.servers import Address, SourceServers, parse_address
+from comity.ops.transfer.stores import COPYING
 from comity.ops.transfer.transactions import Transaction, expanded, replies_to
 from comity.version import ALLOW_ANY_ORDER
 
@@ -93,6 +94,7 @@ class TargetLinks:
         """The `_kills` of the connections that were lost, and that the server may still be reading."""
         self.greetings: list[Command] = []
         """The commands with which every connection begins."""
+        self._is_copying = False
         self._client_id, self._sequence = secrets.token_hex(8).encode(), count(1)
         self._is_stale = False
         """Whether the masters must be found again before the next command."""
@@ -124,6 +126,12 @@ class TargetLinks:
         """Begin every connection with a command. An error reply to it is raised."""
         self.greetings.append(command)
         self._disconnect()
+
+    def reach_stores(self) -> None:
+        """Let every connection reach the etcd stores of a comity destination, if it has or gets any."""
+        if not self._is_copying:
+            self._is_copying = True
+            self._disconnect()
 
     def numbered(self, command: Command) -> Command:
         """Return a write in the form that can be fenced off on comity."""
@@ -315,9 +323,9 @@ class TargetLinks:
             return self._connections[address, database]
         connection = BulkConnection(self.servers.options_for(address, database))
         try:
-            optional: list[Command] = (
-                [(b"PING",), ALLOW_ANY_ORDER] if self.servers.is_comity else [(b"PING",)]
-            )
+            optional: list[Command] = [(b"PING",)]
+            if self.servers.is_comity:
+                optional += [ALLOW_ANY_ORDER, COPYING] if self._is_copying else [ALLOW_ANY_ORDER]
             for reply in filter(is_error, connection.pipeline([*optional, *self.greetings])[len(optional) :]):
                 is_passing = self.is_transient(reply) and phrases.FENCED_FOLLOWER not in str(reply)
                 raise redis.ConnectionError(reply) if is_passing else reply

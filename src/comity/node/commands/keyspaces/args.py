@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM
+from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM, UNKNOWN_MARK
 from comity.keyspaces import spared
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.store.old_formats import WITH_GUARDED_STORES
@@ -62,7 +62,7 @@ def parse_mark(words: Mapping[str, str], name: str, cluster_format: int, *, is_c
     if (mark := words.get(SPARED_FROM)) is None:
         return spared.ALL if is_copy else spared.NONE
     if mark not in spared.MARKS:
-        raise KeyspaceError(f"unknown flushes {mark!r}; choose one of: {', '.join(spared.MARKS)}")
+        raise KeyspaceError(f"{UNKNOWN_MARK} {mark!r}; choose one of: {', '.join(spared.MARKS)}")
     if mark == spared.RESERVED and cluster_format < WITH_GUARDED_STORES:
         raise KeyspaceError(spared.NEEDS_UPGRADE)
     if mark != spared.NONE and not key_prefix(name):

@@ -32,10 +32,11 @@ class LocalCopy:
     """The data of the recovery point `point`. Transactions that are in doubt there have no effect yet.
 
     A group continues from its state unless its base, the start of its restore, lies after the previous point.
-    Only then can its log have a gap, or have lost entries with an asynchronous primary.
+    Only then can its log have a gap, or have lost entries with an asynchronous primary. Without
+    `has_stores`, the keyspaces of etcd's stores count as absent.
     """
 
-    def __init__(self, engine: Engine, aside: IO[bytes]) -> None:
+    def __init__(self, engine: Engine, aside: IO[bytes], has_stores: bool) -> None:
         self.point: RestorePoint | None = None
         self.image = Image({})
         self.changes = Changes()
@@ -45,7 +46,7 @@ class LocalCopy:
         """A count that grows whenever keys change other than by expiry."""
         self.keyspaces: dict[int, dict[str, Shards]] = {}
         """The shard maps of each database, by keyspace."""
-        self._engine, self._aside = engine, aside
+        self._engine, self._aside, self._has_stores = engine, aside, has_stores
         self._replay: Replay | None = None
         self._name: PackName | None = None
         self._database_by_group: dict[int, int] = {}
@@ -112,6 +113,8 @@ class LocalCopy:
         """
         before, self.keyspaces, self._database_by_group = self.keyspaces, {}, {}
         for name, shards in image.shard_maps.items():
+            if name in image.stores and not self._has_stores:
+                continue
             database = databases.database_of(image.catalogue, name)
             self.keyspaces.setdefault(database, {})[name] = shards
             self._database_by_group |= dict.fromkeys(shards.groups, database)
@@ -188,7 +191,7 @@ class LocalCopy:
         image = self.image
         if database not in self.keyspaces or is_probe_key(key):
             return None
-        shards = image.shard_maps.get(self.keyspace_of(database, key))
+        shards = self.keyspaces[database].get(self.keyspace_of(database, key))
         if shards is None or (machine := image.machines.get(shards.group_of(key))) is None:
             return None
         context = machine.context

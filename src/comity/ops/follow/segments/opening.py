@@ -91,10 +91,10 @@ class _Cluster:
         progress: Progress | None = msgspec.json.decode(reply, type=Progress | None)
         return progress
 
-    def block(self) -> None:
-        """Block writes. Raises `WritesNotBlockedError`."""
+    def block(self, has_stores: bool = True) -> None:
+        """Block writes, to etcd's stores only with `has_stores`. Raises `WritesNotBlockedError`."""
         try:
-            comity_block.block(self.call)
+            comity_block.block(self.call, spares_stores=not has_stores)
         except redis.RedisError as error:
             raise WritesNotBlockedError(str(error)) from None
 
@@ -104,7 +104,7 @@ def any_answers(nodes: Sequence[Options]) -> bool:
     return any(_Cluster(each).answers() for each in nodes)
 
 
-def from_cluster(options: Options) -> SegmentSource:
+def from_cluster(options: Options, has_stores: bool) -> SegmentSource:
     """Follow a running cluster. Raise `BackupError` if the user may not, or an error of redis-py."""
     cluster = _Cluster(options)
     try:
@@ -112,7 +112,8 @@ def from_cluster(options: Options) -> SegmentSource:
     except redis.ResponseError as error:
         raise BackupError(f"following a comity cluster needs the command COMITY.BACKUP: {error}") from None
     origin = NodesOrigin(RespNodes(cluster.connect), [cluster.seed])
-    return SegmentSource(origin, cluster.block, primary=Primary(cluster.answers, cluster.block))
+    block, primary = partial(cluster.block, has_stores), Primary(cluster.answers, cluster.block)
+    return SegmentSource(origin, block, primary=primary, has_stores=has_stores)
 
 
 def from_backup(
@@ -127,14 +128,14 @@ def from_backup(
         _require_other_cluster(archive, target)
     archive.target.fail_fast()  # A standby polls, and its promotion must not wait for a bucket that is gone.
     if primary is None:
-        return SegmentSource(TargetOrigin(archive), _refuse_block)
+        return SegmentSource(TargetOrigin(archive), _refuse_block, has_stores=target.takes_stores)
 
     def serving() -> _Cluster:
         return _Cluster(serving_first([dict(each) for each in (primary, *others)])[0])
 
     def block(cluster: _Cluster) -> None:
         _require_backed_up_cluster(cluster, archive)
-        cluster.block()
+        cluster.block(target.takes_stores)
 
     def block_for_cutover() -> None:
         cluster = serving()
@@ -143,7 +144,8 @@ def from_backup(
 
     answers = partial(any_answers, (primary, *others))
     origin = TargetOrigin(archive, lambda: _backup_clock_ms(serving(), archive.url))
-    return SegmentSource(origin, block_for_cutover, primary=Primary(answers, lambda: block(serving())))
+    promoting = Primary(answers, lambda: block(serving()))
+    return SegmentSource(origin, block_for_cutover, primary=promoting, has_stores=target.takes_stores)
 
 
 def _require_other_cluster(archive: Archive, target: Target) -> None:

@@ -62,7 +62,7 @@ class SegmentSource:
     """Keeps a local copy of a comity cluster, in a directory within `scratch`. Raises `BackupError`.
 
     `block` makes the cluster reject writes, or raises `WritesNotBlockedError`. `receiver` starts the thread
-    that fills the inbox.
+    that fills the inbox. Without `has_stores`, the keys of etcd's stores are left out.
     """
 
     def __init__(
@@ -72,6 +72,7 @@ class SegmentSource:
         scratch: Path | None = None,
         receiver: Callable[[Callable[[], float], Inbox], Receiver] = Receiver,
         primary: Primary | None = None,
+        has_stores: bool = True,
     ) -> None:
         self._origin, self._block = origin, block
         self.primary = primary or Primary()
@@ -79,7 +80,7 @@ class SegmentSource:
             path, engine = stack.enter_context(
                 scratch_storage(scratch, encrypted=True, memory_bytes=ENGINE_MEMORY_BYTES)
             )
-            self._copy = LocalCopy(engine, stack.enter_context(tempfile.TemporaryFile(dir=path)))
+            self._copy = LocalCopy(engine, stack.enter_context(tempfile.TemporaryFile(dir=path)), has_stores)
             self._inbox = inbox = Inbox(path / "segments")
             stack.callback(sys.setswitchinterval, sys.getswitchinterval())
             sys.setswitchinterval(THREAD_SWITCH_S)
@@ -205,6 +206,10 @@ class SegmentSource:
     def is_external(self, database: int, key: bytes) -> bool:
         """Return whether a key belongs in an external backend, so that the copy knows nothing of it."""
         return self._copy.keyspace_of(database, key) in self._copy.image.external_keyspaces
+
+    def stores(self) -> list[bytes]:
+        """Return the keyspaces of the cluster's etcd stores."""
+        return [name.encode() for name in self._copy.image.stores] if self.catalogue() else []
 
     def may_be_moving(self, database: int, key: bytes) -> bool:
         """Return False, because a recovery point covers all groups."""
