@@ -48,7 +48,8 @@ def revisions(case: Case) -> str:
 
 def combined(case: Case) -> str:
     assert case.combined
-    return f"{pluralize(len(case.combined.actions), 'action')} beside a backup"
+    store = " and an etcd store" if case.combined.store else ""
+    return f"{pluralize(len(case.combined.actions), 'action')} beside a backup{store}"
 
 
 def sweeps(case: Case) -> str:

@@ -51,6 +51,7 @@ class BackupSite:
         self.conduct = Conduct(cluster) if cluster.case.is_strict else None
         if cluster.case.is_strict:
             self.bucket.rules = TargetRules(self.world, self.bucket.ledger, options.keep_s)
+        self.cluster_id = CLUSTER_ID
         self.key = b"k" * 32 if options.is_encrypted else b""
         self.machine, self.other_machine = Machine("a"), Machine("b")
         self.processes: dict[Machine, BackupProcess] = {}
@@ -158,7 +159,7 @@ class BackupProcess:
         archive = _WatchedArchive(client, site.key, self.runtime)
         archive.on_segment = self._on_segment
         try:
-            archive.reserve_for_cluster(CLUSTER_ID)
+            archive.reserve_for_cluster(site.cluster_id)
         except DamageError:
             archive.target.delete(["label"])  # As the error tells the operator to.
             raise
@@ -182,7 +183,7 @@ class BackupProcess:
         cluster = self._site.cluster
         node = self._site.stream.pick(list(cluster.processes))
         client = BlockingClient(cluster, node, "backup:1", self.runtime.event())
-        change = "CONFIG", "SET", CLUSTER_ID_SETTING, CLUSTER_ID, SESSION_ID_SETTING, session
+        change = "CONFIG", "SET", CLUSTER_ID_SETTING, self._site.cluster_id, SESSION_ID_SETTING, session
         replies = client.call(("COMITY.BACKUP",), change)
         client.close()
         if replies is None or not all(isinstance(each, bytes) for each in replies):

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import nullcontext
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +34,7 @@ from comity_selftest.backups.links import Window
 from comity_selftest.backups.machine import SimulatedRuntime
 from comity_selftest.backups.site import BackupSite
 from comity_selftest.combined.clients import FAR_EXPIRY_MS, address_of, type_of
-from comity_selftest.combined.history import Call, History, Key, State
+from comity_selftest.combined.history import STORE, Call, History, Key, State
 from comity_selftest.combined.wrong_values import WrongValues
 from comity_selftest.model.data import STRING, freeze
 
@@ -41,8 +42,16 @@ CLOCK_MARGIN_NS = 2 * SECOND_NS
 """How much earlier than its retention period a point may expire, since clocks may be a second off."""
 
 
+class Restored(NamedTuple):
+    """A recovery point, its data, and when it was captured."""
+
+    name: PackName
+    image: Image
+    window: Window
+
+
 def _contents(image: Image) -> Iterator[tuple[Key, bytes]]:
-    for keyspace in image.shard_maps:
+    for keyspace in image.shard_maps.keys() - {STORE}:
         database = databases.database_of(image.catalogue, keyspace)
         for _, key, cell in image.cells(keyspace):
             name, (content, kind, expires_ms) = key.decode(), freeze(cell)
@@ -75,6 +84,11 @@ class RestoreChecks:
         self._restored: dict[PackName, tuple[Image, RestorePoint, State]] = {}
         self._newest_in: dict[PackName, Version] = {}
         self._judged: set[tuple[PackName, Window]] = set()
+
+    @property
+    def points(self) -> list[Restored]:
+        """What `check_points` has restored."""
+        return [Restored(name, each[0], self._site.windows[name]) for name, each in self._restored.items()]
 
     def _open(self, version: Version) -> Archive:
         site = self._site
@@ -179,6 +193,8 @@ class RestoreChecks:
         """Check the parts that `comity restore --before` would report as restored exactly."""
         from comity.ops.restore.undo import parts_of
 
+        if STORE in dict(event.keyspaces):
+            raise ViolationFound("reserved", f"event {event.number}, {event.command}, has affected the store")
         call, is_certain = self._cause_of(event)
         undone = call if is_certain else None
         is_prompt = event.number % 2 or self._site.options.keep_s < HOUR_S

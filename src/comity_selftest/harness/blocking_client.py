@@ -34,7 +34,12 @@ class BlockingClient(RespConnection):
 
     def send(self, *commands: Command) -> None:
         """Send a pipeline without waiting."""
-        data = b"".join(resp.array([resp.bulk(_encode(word)) for word in each]) for each in commands)
+        self.send_packed(
+            b"".join(resp.array([resp.bulk(_encode(word)) for word in each]) for each in commands)
+        )
+
+    def send_packed(self, data: bytes) -> None:
+        """Send encoded commands without waiting."""
         self.cluster.world.after(self._delay_ns, self._write_if_open, data)
 
     def _write_if_open(self, data: bytes) -> None:

@@ -10,9 +10,11 @@ from collections import Counter
 from itertools import accumulate
 
 from comity.simulator.errors import ViolationFound
+from comity.units import MILLISECOND_NS
 from comity_selftest.revisions.leases import Leases
 from comity_selftest.revisions.ledger import FIRST_REVISION, OK, REJECTED, UNKNOWN, Call, Ledger, Watch
 from comity_selftest.revisions.model import (
+    Contents,
     Delete,
     Execution,
     Put,
@@ -24,6 +26,8 @@ from comity_selftest.revisions.model import (
 )
 
 _WRITES = (Put, Delete, Txn)
+CLOCK_ERROR_NS = 300 * MILLISECOND_NS
+"""How far the true clocks of the nodes may differ. A grace ends by the log's time."""
 
 
 class Checks:
@@ -40,6 +44,7 @@ class Checks:
         self._highest = list(accumulate((revision for _, revision in answered), max))
         """The highest revision that any client had seen at each of the `_times_ns`."""
         self._compactions = [call for call in ledger.named("COMPACT") if call.outcome != REJECTED]
+        self._certain_grace_ns = ledger.grace_ns - CLOCK_ERROR_NS if has_true_clocks else 0
         self._authors: dict[int, Call] = {}
 
     def run(self) -> None:
@@ -52,6 +57,19 @@ class Checks:
             elif call.revision:
                 self._check_reply(call)
         self._explain_revisions()
+
+    def check_copy(self, what: str, copy: Contents, from_ns: int, to_ns: int) -> None:
+        """After `run`, raise `ViolationFound` unless a copy has the map of some time in a span."""
+        first = self._seen_before(from_ns)
+        later = [revision for revision, call in self._authors.items() if call.sent_ns > to_ns]
+        revisions = range(first, min(later, default=self._ledger.last_revision + 1))
+        if not any(self._states[at] == copy.state for at in revisions if copy.revision in (0, at)):
+            detail = f"{what} has none of the revisions {first} to {revisions.stop - 1}, but {copy}"
+            raise ViolationFound("revision", detail)
+        if orphans := [each for each in copy.state.values() if each.lease and each.lease not in copy.leases]:
+            raise ViolationFound("lease", f"{what} has {orphans[0]} without its lease")
+        if objection := self._leases.objection_to_copy(copy.leases, from_ns, to_ns):
+            raise ViolationFound("lease", f"{what} {objection}")
 
     def _seen_before(self, time_ns: int) -> int:
         position = bisect_left(self._times_ns, time_ns)
@@ -76,6 +94,8 @@ class Checks:
             self._check_range(call, request)
         elif request is not None:
             self._check_write(call, request)
+        elif call.name == "COMPACT":
+            self.counts["compaction at the current revision"] += call.number == call.revision
         elif call.name == "REVOKE" or (call.name == "RENEW" and not call.reply[1]):
             self._check_end(call.number, call.ended_ns, call.revision)
 
@@ -83,10 +103,7 @@ class Checks:
         revision = request.revision or call.revision
         if revision > call.revision:
             raise ViolationFound("revision", f"{call} has read the future at revision {call.revision}")
-        if any(
-            each.outcome == OK and each.ended_ns < call.sent_ns and revision < each.number
-            for each in self._compactions
-        ):
+        if self._is_compacted(revision, call):
             raise ViolationFound("revision", f"{call} has read a compacted revision")
         expected = Execution(request, self._states[revision], call.revision).reply
         if call.reply != expected:
@@ -126,10 +143,21 @@ class Checks:
             ):
                 raise ViolationFound("watch", f"{call} says that {name} was {previous} before {revision}")
         self.counts["event"] += len(events)
+        if self._is_compacted(watch.start, call):
+            if not watch.takes_compacted:
+                raise ViolationFound("watch", f"from {watch.start}, {call} has read a compacted revision")
+            self.counts["event in its grace"] += len(events)
+
+    def _is_compacted(self, revision: int, call: Call) -> bool:
+        """Return whether the map had been compacted beyond a revision when a call was sent."""
+        done = (each for each in self._compactions if each.outcome == OK and each.ended_ns < call.sent_ns)
+        return any(revision < each.number for each in done)
 
     def _may_compact(self, revision: int, call: Call) -> bool:
-        """Return whether the map may have been compacted to a revision or beyond, when a call ended."""
-        return any(each.number >= revision and each.sent_ns < call.ended_ns for each in self._compactions)
+        """Return whether a compaction to a revision or beyond may have reached a call by its end."""
+        has_grace = isinstance(call.request, Watch) and call.request.takes_compacted
+        by_ns = call.ended_ns - (self._certain_grace_ns if has_grace else 0)
+        return any(each.number >= revision and each.sent_ns < by_ns for each in self._compactions)
 
     def _check_rejection(self, call: Call) -> None:
         request, error = call.request, call.error
@@ -151,7 +179,8 @@ class Checks:
         elif error == "REVCOMPACTED" and call.name == "COMPACT":
             is_right = call.number == FIRST_REVISION or self._may_compact(call.number, call)
         if not is_right:
-            raise ViolationFound("revision", f"{call} has no cause for the error {call.reply}")
+            kind = "watch" if isinstance(request, Watch) else "revision"
+            raise ViolationFound(kind, f"{call} has no cause for the error {call.reply}")
 
     # -- leases, and the revisions that no reply explains
 

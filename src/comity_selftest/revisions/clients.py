@@ -24,6 +24,7 @@ FOLDERS = ("a/", "b/", "held/")
 NAMES_PER_FOLDER = 8
 EVERYTHING = Span("", is_prefix=True)
 TICK_NS = 300 * MILLISECOND_NS
+COMPACTION_NS, ABSENCE_NS = 600 * MILLISECOND_NS, 200 * MILLISECOND_NS
 TTLS_S = (1, 2, 3)
 PAGE_BYTES = (1, 200, 1 << 20)
 
@@ -35,6 +36,8 @@ class Clients:
         self.is_working = self.is_watching = self.has_fronts = True
         self.watched: dict[Connection, int] = {}
         """The revision through which each watcher has its events."""
+        self.resumptions = 0
+        """How often a watcher has left, in order to resume."""
         self._stream, self._ledger, self._numbers = SeededRng(seed, "revision clients"), ledger, count(1)
 
     # -- writers and readers
@@ -113,6 +116,12 @@ class Clients:
             steps.append(Range(self._span()))
         return tuple(stream.shuffled(steps))
 
+    def compact(self, link: Connection) -> Steps[None]:
+        """Compact at the current revision now and then, as Kubernetes does."""
+        while self.is_working:
+            yield self._stream.below(2 * COMPACTION_NS)
+            yield from link.call("COMPACT", self._ledger.last_revision, is_write=True)
+
     # -- leases
 
     def hold(self, link: Connection) -> Steps[None]:
@@ -136,6 +145,8 @@ class Clients:
     def tick(self, link: Connection) -> Steps[None]:
         """Move the lease clock, and have large deletions and compactions swept."""
         clock = leases = read_ns = 0
+        while self._ledger.grace_ns and (yield from link.call("TICK", "STORE")).outcome != OK:
+            pass  # This gives the map its quota, in the format that has a grace too.
         while self.is_watching:
             yield TICK_NS
             if not self.has_fronts:
@@ -161,21 +172,33 @@ class Clients:
                 if [mod for mod, _ in revisions] != list(range(start, call.reply[1] + 1)):
                     raise ViolationFound("watch", f"{call} skips or repeats a revision: {call.reply}")
                 self._ledger.events.update(revisions)
+            elif call.error == "REVCOMPACTED":
+                raise ViolationFound("watch", f"{call} meets a compaction that no client has asked for")
             self.watched[link] = self._ledger.last_revision
 
-    def watch(self, link: Connection, pause_ms: int) -> Steps[None]:
-        """Follow a span. A watcher that meets a compaction lists it, and continues from there."""
-        span, page_bytes = self._span(), self._stream.pick(PAGE_BYTES)
+    def watch(self, link: Connection, pause_ms: int, leaves: bool = False) -> Steps[None]:
+        """Follow a span. A watcher that meets a compaction lists it, and continues from there.
+
+        With `leaves`, it disconnects now and then, and later resumes at another node. As in a front, only
+        a watcher that is established may read the events that a compaction has not freed yet.
+        """
+        stream, is_established = self._stream, False
+        span, page_bytes = self._span(), stream.pick(PAGE_BYTES)
         self.watched[link] = FIRST_REVISION
         while self.is_watching:
-            call = yield from self._next_events(link, Watch(span, self.watched[link] + 1), page_bytes)
+            watch = Watch(span, self.watched[link] + 1, is_established and self._ledger.grace_ns > 0)
+            call = yield from self._next_events(link, watch, page_bytes)
             if call.outcome == OK and call.reply:
-                self.watched[link] = call.reply[1]
+                self.watched[link], is_established = call.reply[1], True
             elif call.error == "REVCOMPACTED":
                 listing = yield from self._read(link, Range(span))
                 if listing.outcome == OK and listing.request:
                     self.watched[link] = listing.revision
-            yield self._stream.below(2 * pause_ms * MILLISECOND_NS + 1) if self.is_working else 0
+            if leaves and self.is_working and stream.chance(0.3):
+                link.move_on()
+                self.resumptions, is_established = self.resumptions + 1, False
+                yield stream.below(2 * ABSENCE_NS)
+            yield stream.below(2 * pause_ms * MILLISECOND_NS + 1) if self.is_working else 0
 
     def _next_events(self, link: Connection, watch: Watch, page_bytes: int) -> Steps[Call]:
         """Return the last call of those that it takes to get whole revisions, with all their events."""
@@ -183,7 +206,7 @@ class Clients:
         events: list[object] = []
         while True:
             options = ("PREV", "BYTES", page_bytes, "CURSOR", cursor, "BLOCK", 0)
-            call = yield from link.call("EVENTS", start, "NAME", *watch.span.words(), *options)
+            call = yield from link.call("EVENTS", start, *watch.words(), *options)
             if call.outcome != OK or not call.reply:
                 call.request = watch._replace(start=start)
                 return call

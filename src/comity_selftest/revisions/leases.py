@@ -25,6 +25,13 @@ class Leases:
         self._revoked_ns = {
             call.number: call.sent_ns for call in ledger.named("REVOKE") if call.outcome != REJECTED
         }
+        ends = [call for call in ledger.named("REVOKE", "RENEW") if call.outcome == OK]
+        self._gone_ns = {
+            call.number: call.ended_ns
+            for call in reversed(ends)
+            if call.name == "REVOKE" or not call.reply[1]
+        }
+        """When a client first learned that each lease has ended."""
         gaps = [*ledger.outages_ns, *_gaps_between(ledger.named("TICK"))]
         self._outages_ns = sorted((start, end) for start, end in gaps if end - start >= MIN_OUTAGE_NS)
 
@@ -39,6 +46,19 @@ class Leases:
         for _, end_ns in self.outages_of(lease):
             if by_ns < end_ns + (ttl_ns if self._has_true_clocks else 0):
                 return f"its TTL is {ttl_ns // SECOND_NS} s, and an outage lasted until {end_ns / 1e6:.0f} ms"
+        return ""
+
+    def objection_to_copy(self, copied: dict[int, int], from_ns: int, to_ns: int) -> str:
+        """Return why IDs with TTLs in seconds cannot be the leases at some time in a span, or ""."""
+        for lease, ttl_s in copied.items():
+            if ttl_s * SECOND_NS != self._ttls_ns.get(lease):
+                return f"has lease {lease} with a TTL of {ttl_s} s, which nobody has granted"
+            if self._gone_ns.get(lease, from_ns) < from_ns:
+                return f"has lease {lease}, which had ended"
+        for lease, renewals in self._renewals.items():
+            is_missing = lease not in copied and renewals and renewals[0].ended_ns < from_ns
+            if is_missing and (objection := self.objection_to_end(lease, to_ns)):
+                return f"lacks lease {lease}, but {objection}"
         return ""
 
     def outages_of(self, lease: int) -> list[tuple[int, int]]:

@@ -14,6 +14,14 @@ class Watch(NamedTuple):
 
     span: Span
     start: int
+    takes_compacted: bool = False
+    """Whether it accepts the events that are in their grace after a compaction."""
+
+    def words(self) -> Words:
+        """Return its options. BOUNDS and COMPACTED need the same format."""
+        if not self.takes_compacted:
+            return "NAME", *self.span.words()
+        return "BOUNDS", len(bounds := self.span.bounds()), *bounds, "COMPACTED"
 
 
 @dataclass
@@ -55,6 +63,8 @@ class Call:
 class Ledger:
     """The record of a run."""
 
+    grace_ns: int = 0
+    """How long the map keeps the events of a compaction. 0 if some of its nodes keep none."""
     calls: list[Call] = field(default_factory=list)
     events: dict[int, list[Pair]] = field(default_factory=dict)
     """The events of each revision, according to the watcher that no compaction overtakes."""
@@ -67,6 +77,11 @@ class Ledger:
     def last_revision(self) -> int:
         """The last revision whose events are known."""
         return FIRST_REVISION + len(self.events)
+
+    @property
+    def highest_revision(self) -> int:
+        """The highest revision that a client has seen."""
+        return max([FIRST_REVISION, *(call.revision for call in self.calls)])
 
     def named(self, *names: str) -> list[Call]:
         """Return the calls of some commands."""

@@ -24,6 +24,16 @@ class Pair(NamedTuple):
 State = dict[str, Pair]
 
 
+class Contents(NamedTuple):
+    """What a copy of a map holds."""
+
+    state: State
+    leases: dict[int, int]
+    """The TTL of each lease, in seconds."""
+    revision: int = 0
+    """The revision that was copied, or 0 if the copy does not tell."""
+
+
 class Span(NamedTuple):
     """One name, or all that begin with it."""
 
@@ -41,6 +51,10 @@ class Span(NamedTuple):
     def words(self) -> Words:
         """Return the arguments that name the span."""
         return (self.name, "PREFIX") if self.is_prefix else (self.name,)
+
+    def bounds(self) -> Words:
+        """Return the first name of the span and, if there is one, a name that ends it."""
+        return (self.name, self.name + ("~" if self.is_prefix else "\0")) if self.name else ("",)
 
 
 class Put(NamedTuple):
