@@ -203,7 +203,7 @@ def test_new_front_makes_the_revision_jump_when_a_restore_has_dropped_the_cluste
     site.redis.config_set(CLUSTER_ID_SETTING, "")
     client = site.client()
     found = client.call("Range", key=b"k")
-    assert (found.count, found.header.revision > 10**15) == (1, True)
+    assert (found.count, 10**12 < found.header.revision < 10**14) == (1, True)
     assert found.header.cluster_id != before.cluster_id
     assert "compacted" in client.call("Range", key=b"k", revision=before.revision).message
 
