@@ -2,6 +2,7 @@
 
 The first table gives the CPU time of a call beside that of three etcd members, and needs etcd and its Go
 client. The second shows what heavy uses do to a Redis client, and to two clients of the same front.
+The third gives the cost of watchers that resume far back, and needs etcd.
 The exit code is 0 only if every row is within its limits.
 """
 
@@ -9,21 +10,28 @@ import argparse
 import signal
 import sys
 
+from benchmarks.etcd_api.burdens import WATCHERS
 from benchmarks.etcd_api.costs import COSTS, compare
 from benchmarks.etcd_api.isolation import BURDENS, NEEDS, disturb
+from benchmarks.etcd_api.resuming import SHAPES, resume
 
 
 def main() -> int:
     """Run the benchmark, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.etcd_api", description=__doc__)
-    groups = {"costs": list(COSTS), "isolation": list(BURDENS)}
+    groups = {"costs": list(COSTS), "isolation": list(BURDENS), "resuming": list(SHAPES)}
     add = parser.add_argument
-    add("--only", nargs="+", choices=[*groups, *COSTS, *BURDENS], default=list(groups), help="rows or tables")
+    choices = [*groups, *COSTS, *BURDENS, *SHAPES]
+    add("--only", nargs="+", choices=choices, default=list(groups), help="rows or tables")
     add("--rounds", type=int, default=3, help="rounds of each row of costs (default: 3)")
     add("--gb", type=float, default=1.0, help="the size of the store (default: 1)")
+    add("--changes", type=int, default=10**6, help="how far back watchers resume (default: 1000000)")
+    add("--streams", type=int, nargs="+", default=[1, WATCHERS], help="their streams (default: 1 1000)")
     options = parser.parse_args()
-    if options.rounds < 1 or options.gb <= 0:
-        parser.error("--rounds and --gb must be above 0")
+    if min(options.rounds, options.gb, options.changes) <= 0:
+        parser.error("--rounds, --gb and --changes must be above 0")
+    if not all(0 < count <= WATCHERS for count in options.streams):
+        parser.error(f"--streams must be between 1 and {WATCHERS}")
     rows = {row for name in options.only for row in groups.get(name, [name])}
     rows |= {NEEDS[row] for row in rows if row in NEEDS}
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The servers must not outlive the run.
@@ -32,6 +40,8 @@ def main() -> int:
         missed += compare(names, options.rounds)
     if names := [name for name in BURDENS if name in rows]:
         missed += disturb(names, round(options.gb * 1e9))
+    if names := [name for name in SHAPES if name in rows]:
+        missed += resume(names, options.changes, options.streams)
     print("\n".join(f"missed: {each}" for each in missed) or "all limits were met")
     return 1 if missed else 0
 

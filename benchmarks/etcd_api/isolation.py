@@ -26,7 +26,7 @@ NEEDS = {"revoke": "large-lease", "list": "fill", "list-keys": "fill"}
 """The row that prepares another."""
 
 
-def _take_peak(pid: int) -> int:
+def take_peak(pid: int) -> int:
     """Return the peak of a process's resident memory since the last call."""
     peak = peak_resident_bytes(pid)
     Path(f"/proc/{pid}/clear_refs").write_text("5")
@@ -55,9 +55,9 @@ def disturb(names: list[str], store_bytes: int) -> list[str]:
                 began = time.monotonic()
                 cells: list[object] = [name, BURDENS[name](burdens), round(time.monotonic() - began)]
                 waits = [each.take() for each in others]
-                errors, node_bytes = sum(each.errors for each in waits), max(map(_take_peak, nodes))
+                errors, node_bytes = sum(each.errors for each in waits), max(map(take_peak, nodes))
                 cells += [round(each.longest_ms) for each in waits]
-                cells += [errors, node_bytes // MIB, _take_peak(front) // MIB]
+                cells += [errors, node_bytes // MIB, take_peak(front) // MIB]
                 print(f"| {' | '.join(map(str, cells))} |", flush=True)
                 if name != "fill" and max(each.longest_ms for each in waits) > MAX_WAIT_MS:
                     missed.append(f"{name}: another client waited over {MAX_WAIT_MS} ms")
