@@ -39,7 +39,7 @@ invalid_token = _error(Code.UNAUTHENTICATED, "invalid auth token")
 permission_denied = _error(Code.PERMISSION_DENIED, "permission denied")
 no_leader = _error(Code.UNAVAILABLE, "no leader")
 """The call was not executed."""
-timed_out = TimedOutError
+timed_out: Callable[[], CallError] = TimedOutError
 _needs_newer_format = partial(
     CallError,
     Code.INVALID_ARGUMENT,
