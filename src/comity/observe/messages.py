@@ -226,4 +226,4 @@ def shown_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def shown_subject(subject: str) -> str:
     """Format an alert's subject for text output, as in `keyspace orders (shard 2)`."""
-    return _SHARD.sub(r"\1 (shard \2)", subject)
+    return subject if "://" in subject else _SHARD.sub(r"\1 (shard \2)", subject)
