@@ -20,6 +20,7 @@ from comity.etcd.errors import RefusedError
 from comity.etcd.lanes import Lane, Outcome, Words
 from comity.etcd.store_id import open_store
 from comity.formats.etcd_stores import is_long
+from comity.node.auth.write_gate import STANDBY
 
 NO_LEADER_AFTER_S = 3.0
 """How long the cluster may be silent before it counts as leaderless. A usual election takes less."""
@@ -182,7 +183,13 @@ class Link:
                 call.replies, errors.timed_out if call.outcome_unknown else partial(errors.translate, cause)
             )
         self.problem = None
+        if call.replies and _is_from_standby(call.replies[-1]):
+            executor.pool.close(in_use=True)  # Its map is a copy, which must be opened after the promotion.
         return Outcome(call.replies)
+
+
+def _is_from_standby(reply: Any) -> bool:
+    return isinstance(reply, redis.ReadOnlyError) and STANDBY.endswith(str(reply))
 
 
 def _is_rejection(reply: Any) -> bool:
