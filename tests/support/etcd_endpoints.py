@@ -94,11 +94,12 @@ class Endpoints:
 
 
 @contextmanager
-def running(name, command, directory, **environment):
+def running(name, command, directory, package=None, **environment):
     """Run a program with its log in `directory`. If the block fails, print the end of the log."""
     process = ServerProcess(
         name, list(map(str, command)), directory / f"{name}.log", directory, environment=environment
     )
+    process.package = package
     process.start()
     try:
         yield process
@@ -118,14 +119,21 @@ def front_command(url, address, *options):
 
 
 @contextmanager
-def comity_endpoints():
-    """Three nodes and two fronts."""
+def comity_endpoints(package=None):
+    """Three nodes and two fronts. `package` is the source of another release for them to run."""
     with Cluster(3) as cluster, ExitStack() as stack:
+        for node in cluster.nodes:
+            node.package = package
         cluster.start(TIMEOUT_S)
         addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
         fronts = [
             stack.enter_context(
-                running(f"front-{number}", front_command(cluster_url(cluster), address), cluster.directory)
+                running(
+                    f"front-{number}",
+                    front_command(cluster_url(cluster), address),
+                    cluster.directory,
+                    package,
+                )
             )
             for number, address in enumerate(addresses, 1)
         ]
