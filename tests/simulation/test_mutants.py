@@ -29,6 +29,7 @@ SAMPLE = (
     *("stopped-time-shows-expired-keys", "scan-returns-replaced-entry", "engine-hides-a-torn-batch"),
     *("barrier-pauses-nothing", "restore-commits-on-one-vote", "undo-commits-its-own-flush"),
     *("cursor-ignores-digests", "ticks-add-up", "watch-splits-a-revision", "past-range-omits-old-versions"),
+    *("reservation-ignored", "restored-store-does-not-jump", "compaction-frees-events-at-once"),
 )
 """Cheap mutants that every run of CI tries. The others are marked `all_mutants`."""
 SHORT_RECOVERY_MS = 5_000
