@@ -27,7 +27,7 @@ GAUGES = {
     "leases": "Leases in the store.",
     "watch_streams": "Watch streams of this front.",
     "watchers": "Watchers of this front.",
-    "slow_watchers": "Watchers that are behind, and read the history for themselves.",
+    "slow_watchers": "Watchers that are catching up, or whose client does not read.",
 }
 
 
