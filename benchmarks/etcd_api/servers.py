@@ -31,7 +31,11 @@ class Fronts(Comity):
         for front in self.fronts:
             front.start()
         for front in self.fronts:
-            wait_until(front.becomes_ready, 60, "a front to start")
+            try:
+                wait_until(front.becomes_ready, 60, "a front to start")
+            except TimeoutError as error:
+                error.add_note(front.tail())
+                raise
         self.endpoint = f"127.0.0.1:{ports[0]}"
 
     def redis_addresses(self) -> str:
