@@ -49,7 +49,7 @@ def test_front_refuses_a_request_over_a_limit_without_asking_a_node(site):
 
 @pytest.mark.parametrize("kind", [Grpc, Json])
 @pytest.mark.parametrize(
-    ("size", "count"), [(5 * MIB, 4000), pytest.param(MAX_REQUEST_BYTES, MAX_TXN_OPS, marks=pytest.mark.slow)]
+    ("size", "count"), [(5 * MIB, 4000), pytest.param(MAX_REQUEST_BYTES, MAX_TXN_OPS, marks=pytest.mark.soak)]
 )
 def test_raised_limits_work(site, kind, size, count):
     front = site.front(max_request_bytes=size, max_txn_ops=count)
