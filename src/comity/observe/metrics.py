@@ -214,6 +214,7 @@ class _Collector:
             served.add_metric([name], float(not group.health()))
         yield served
         yield from self._availability_metrics()
+        yield from self._store_metrics()
         text = "Always 1. It gives the database number of each keyspace label, for joins."
         databases = GaugeMetricFamily("comity_database", text, labels=["keyspace", "database"])
         router = self.host.router
@@ -241,6 +242,16 @@ class _Collector:
                 for what, value in _numeric_fields(statuses.get(name, {})):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
+
+    def _store_metrics(self) -> Iterable[Metric]:
+        text = "The share that an etcd store takes of its quota or of `maxmemory`, whichever is higher."
+        used = GaugeMetricFamily("comity_store_used_share", text, labels=["keyspace"])
+        full = GaugeMetricFamily("comity_store_full", "1 if an etcd store refuses puts.", labels=["keyspace"])
+        stores = {each.keyspace: each for each in self.host.cluster_status.stores().values()}
+        for name, store in stores.items():
+            used.add_metric([name], store.tightest_limit[0])
+            full.add_metric([name], float(store.is_full))
+        return used, full
 
     def _availability_metrics(self) -> Iterable[Metric]:
         text = "1 if this node can {} every shard of the keyspace now."

@@ -81,6 +81,7 @@ UPGRADED: Series = {
     "comity_newest_format": 13,
 }
 A, ORDERS = "instance='a'", "keyspace='orders'"
+STORE_USED, STORE_FULL = f"comity_store_used_share {ORDERS}", f"comity_store_full {ORDERS}"
 READ_ONLY: Series = {f"comity_keyspace_writable {ORDERS}": 0}
 
 CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
@@ -98,6 +99,8 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "unreadable": ({f"comity_keyspace_readable {ORDERS}": 0}, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
     "unwritable": (READ_ONLY, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
     "read-only on purpose": (READ_ONLY | {"comity_writes_blocked": 1}, READ_ONLY | {"comity_standby": 1}, {}),
+    "store nearly full": ({STORE_USED: 0.95, STORE_FULL: 0}, {}, {"StoreFullSoon": ORDERS}),
+    "store full": ({STORE_USED: 1, STORE_FULL: 1}, {}, {"StoreFull": ORDERS}),
     "task": ({"comity_task_failing task='scrub'": 1}, {}, {"TaskFailing": A}),
     "cleanup": ({"comity_task_failing task='backend-cleanup'": 1}, {}, {"CleanupFailing": A}),
     "slow disk": ({FAST_SYNCS: lambda t: 0.8 * t}, {}, {"SlowDisk": A}),

@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from comity.formats.etcd_stores import NEARLY_FULL_PERCENT
 from comity.node.runtime import container_advice
-from comity.node.runtime.messages.core import GroupSample, NodeSample
+from comity.node.runtime.messages.core import GroupSample, NodeSample, StoreSample
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, Absence
 from comity.observe.background_tasks import BACKEND_CLEANUP
 from comity.observe.integrity import NO_MAJORITY, REPAIR_WAITS
-from comity.units import DAY_S
+from comity.units import DAY_S, MIB
 
 SLOW_FSYNC_NS = 100_000_000
 _LAST_FAST_BUCKET = bisect_left(BUCKETS_NS, SLOW_FSYNC_NS)
@@ -249,6 +250,30 @@ def disk_full_soon(cluster: AlertInput) -> Findings:
     }
 
 
+def etcd_stores(cluster: AlertInput) -> dict[str, StoreSample]:
+    """Return the state of each etcd store by its subject, from the leader or else the latest replica."""
+    found = [
+        (group.leader == node, group.store.revision, node, group.number, group.store)
+        for node, status in cluster.statuses.items()
+        for group in status.groups
+        if group.store is not None
+    ]
+    return {f"keyspace {store.keyspace}": store for *_, store in sorted(found)}
+
+
+def full_stores(is_full: bool, cluster: AlertInput) -> Findings:
+    """Find the etcd stores that refuse puts, or else those that soon will."""
+    found = {}
+    for subject, store in etcd_stores(cluster).items():
+        share, limit, limit_bytes = store.tightest_limit
+        used = f"{share:.0%} of its {limit} of {limit_bytes / MIB:,.1f} MiB"
+        if is_full and store.is_full:
+            found[subject] = f"its etcd store is full, at {used}, and refuses puts"
+        elif not (is_full or store.is_full) and 100 * share >= NEARLY_FULL_PERCENT:
+            found[subject] = f"its etcd store takes {used}"
+    return found
+
+
 def certificate_expiring(cluster: AlertInput) -> Findings:
     """Find nodes whose TLS certificate has expired or expires soon."""
     found = {}
@@ -473,6 +498,10 @@ _MIN_SLOW_FSYNCS_IN_WINDOW = 6 * MIN_SLOW_FSYNCS
 """The fewest slow fsyncs that fire the built-in alert, which needs them in six evaluations in a row. A brief
 stall stays in a PromQL range for minutes, so the rule's `for` cannot filter it out.
 """
+_STORE_REMEDY = (
+    "Delete keys and run `etcdctl compact`, or [raise the limit](etcd-api.md#space): the quota with "
+    "`comity cli REV.TICK KEYSPACE:map STORE QUOTA BYTES`, or `maxmemory` with `comity config set`."
+)
 KEYSPACE_UNAVAILABLE = Rule(
     "keyspace-unavailable",
     "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a "
@@ -606,6 +635,24 @@ RULES = (
         disk_full_soon,
         60,
         warns_first=True,
+    ),
+    Rule(
+        "store-full",
+        "An etcd store has reached its quota or its keyspace's `maxmemory`. It refuses puts and new leases.",
+        _STORE_REMEDY,
+        "max by (keyspace) (comity_store_full) > 0",
+        partial(full_stores, True),
+        0,
+        topic="keyspaces",
+    ),
+    Rule(
+        "store-full-soon",
+        f"An etcd store takes {NEARLY_FULL_PERCENT}% of its quota or of its keyspace's `maxmemory`.",
+        _STORE_REMEDY,
+        f"max by (keyspace) (comity_store_used_share) >= {NEARLY_FULL_PERCENT / 100} "
+        "unless max by (keyspace) (comity_store_full) > 0",
+        partial(full_stores, False),
+        is_warning=True,
     ),
     Rule(
         "certificate-ends",

@@ -32,6 +32,7 @@ from comity.node.runtime.messages.core import (
     NodeSample,
     SlowCommand,
     StatusRequest,
+    StoreSample,
     Verdict,
 )
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
@@ -40,6 +41,7 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
 from comity.node.status.readiness import Readiness
+from comity.node.status.stores import sample_store
 from comity.observe.absence import Absence
 from comity.observe.availability import describe_refusals
 from comity.observe.cluster_view import (
@@ -187,7 +189,16 @@ class ClusterStatus:
             limit = max(10, SAMPLED_KEYS // max(1, sum(group.keyed for group in replicas.values())))
             self._key_counts = {number: _count_keys(group, limit) for number, group in replicas.items()}
             self._keys_counted_ns = now_ns
-        return tuple(_group_status(group, *self._key_counts[number]) for number, group in replicas.items())
+        stores = self.stores()
+        return tuple(
+            _group_status(group, *self._key_counts[number], stores.get(number))
+            for number, group in replicas.items()
+        )
+
+    def stores(self) -> dict[int, StoreSample]:
+        """Return the state of each etcd store that has a replica here, by group ID."""
+        catalogue, replicas = self.metadata.catalogue, self.router.replicas.items()
+        return {number: found for number, group in replicas if (found := sample_store(group, catalogue))}
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
         # Separate limits keep comity's own commands from displacing those of applications.
@@ -466,7 +477,7 @@ def _count_keys(group: Replica, limit: int) -> tuple[int | None, bool]:
         return None, False
 
 
-def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupSample:
+def _group_status(group: Replica, keys: int | None, is_exact: bool, store: StoreSample | None) -> GroupSample:
     """Return the status of a local replica."""
     status = group.status()
     return GroupSample(
@@ -483,6 +494,7 @@ def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupSamp
         keys_estimated=keys is not None and not is_exact,
         catching_up=status.get("catching_up", {}),
         stuck=status.get("stuck", {}),
+        store=store,
     )
 
 

@@ -9,11 +9,12 @@ from collections.abc import Iterator, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
+from comity.formats.etcd_stores import is_long
 from comity.formats.handshake import find_key_conflicts
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime import container_advice
-from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, remedy_for
+from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, etcd_stores, remedy_for
 from comity.node.status import quorum, two_clusters
 from comity.node.status.survey import NO_ADDRESS, Survey, name_nodes
 from comity.observe import integrity
@@ -74,6 +75,7 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_backend_faults(survey),
         *_keyspace_faults(survey),
         *_large_collections(survey),
+        *_long_revisions(survey),
         *_unfinished_work(survey),
         *_scrub_findings(survey),
         *_protection(survey),
@@ -270,6 +272,19 @@ def _large_collections(survey: Survey) -> Iterator[Problem]:
             subject = shown_subject(with_database_number(f"keyspace {keyspace_of_group(name)}", numbers))
             for text in group.large_collections or ():
                 yield _problem(WARNING, "collection-large", "keyspaces", subject, text, remedy)
+
+
+def _long_revisions(survey: Survey) -> Iterator[Problem]:
+    for subject, store in etcd_stores(survey.alert_input).items():
+        command = f"`comity renumber --keyspace {store.keyspace}`"
+        if store.is_renumbering:
+            text = "its etcd store is being renumbered, and serves nobody"
+            remedy = f"If {command} has been interrupted, run it again."
+            yield _problem(PROBLEM, "store-renumbering", "keyspaces", subject, text, remedy)
+        elif is_long(store.revision):
+            text = "its etcd store has long revisions, which clients in Lua round, so that they miss changes"
+            remedy = f"Other clients need nothing. For APISIX and the like, run {command}."
+            yield _problem(WARNING, "revisions-long", "alerts", subject, text, remedy)
 
 
 def _refusals(survey: Survey) -> Iterator[Problem]:
