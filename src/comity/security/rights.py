@@ -36,12 +36,6 @@ _IMPLICIT_KEY_COMMANDS = frozenset(
     {*_ALL_KEY_COMMANDS, *_KEY_LISTING_COMMANDS, *_SORT_COMMANDS, b"KEYSPACE", b"COMITY.CHANGES"}
 )
 """Commands that may read or change keys without naming them."""
-_IMPLIED_BY = {
-    "keyspace|reserve": "keyspace|create",
-    "rev.copying": "rev.load",
-    "comity.writes|blockredis": "comity.writes|block",
-}
-"""Commands that need no rule of their own beside another, so that rules which list commands stay valid."""
 _DATABASE_DENIED = "NOPERM No permissions to access database"
 SORT_DENIED = "ERR %s option of SORT denied due to insufficient ACL permissions."
 _GLOB_CHARACTERS = b"*?[\\"
@@ -70,8 +64,7 @@ class _CompiledSelector:
     """An ACL selector with its patterns compiled."""
 
     def __init__(self, selector: Selector) -> None:
-        allowed = selector.allowed_commands()
-        self.allowed_commands = allowed | {name for name, other in _IMPLIED_BY.items() if other in allowed}
+        self.allowed_commands = selector.allowed_commands()
         self.allowed_first_arguments = selector.allowed_first_arguments()
         self.databases = selector.databases
         self.all_keys = selector.all_keys
