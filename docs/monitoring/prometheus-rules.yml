@@ -47,6 +47,16 @@ groups:
         for: 15s
         annotations:
           summary: "The data of a dropped or moved keyspace cannot be deleted from its external backend. Repair the backend. If it is gone for good, add the alert to `comity-alerts-off`."
+      - alert: ComityEtcdFrontDown
+        expr: "max by (keyspace) (comity_etcd_fronts{state='down'}) > 0"
+        for: 15s
+        annotations:
+          summary: "A front of etcd's API has not served for 20 s, and was not stopped on purpose. Start it again, or remove the cause that its log names. If it is gone for good, run `comity etcd --forget URL`, with its `--keyspace` if it had one."
+      - alert: ComityEtcdStoreUnserved
+        expr: "max by (keyspace) (comity_etcd_store_unserved) > 0"
+        for: 15s
+        annotations:
+          summary: "No front serves an etcd store, although one should run or the store has leases. Leases end only while a front runs. Start a front. If the store needs none for now, run `comity etcd --forget all`, with its `--keyspace` unless that is `etcd`."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s
@@ -67,6 +77,16 @@ groups:
         for: 60s
         annotations:
           summary: "Less than 10% of a node's disk is free. A node with a full disk rejects writes. Free some space or enlarge the disk. `comity shards` lists the shards."
+      - alert: ComityStoreFull
+        expr: "max by (keyspace) (comity_store_full) > 0"
+        for: 0s
+        annotations:
+          summary: "An etcd store has reached its quota or its keyspace's `maxmemory`. It refuses puts and new leases. Delete keys and run `etcdctl compact`, or raise the limit: the quota with `comity cli REV.TICK KEYSPACE:map STORE QUOTA BYTES`, or `maxmemory` with `comity config set`."
+      - alert: ComityStoreFullSoon
+        expr: "max by (keyspace) (comity_store_used_share) >= 0.9 unless max by (keyspace) (comity_store_full) > 0"
+        for: 15s
+        annotations:
+          summary: "An etcd store takes 90% of its quota or of its keyspace's `maxmemory`. Delete keys and run `etcdctl compact`, or raise the limit: the quota with `comity cli REV.TICK KEYSPACE:map STORE QUOTA BYTES`, or `maxmemory` with `comity config set`."
       - alert: ComityCertificateEnds
         expr: "comity_certificate_ends_seconds - time() < 14 * 86400"
         for: 0s

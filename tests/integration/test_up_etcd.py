@@ -6,7 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -58,11 +58,51 @@ def test_printed_command_works_and_a_killed_front_returns_and_stops_with_up(tmp_
             until("the front is back", lambda: "etcd front 1 serves again" in output.read_text())
             assert "etcd front 1 exited with code -9 (SIGKILL)" in output.read_text()
             assert subprocess.check_output([*etcdctl, "get", "key"], text=True) == "key\nvalue\n"
+            status = subprocess.check_output([*COMITY, "status", "--data", str(data)], text=True)
+            assert f"://127.0.0.1:{port} for keyspace etcd" in status
         finally:
             up.terminate()
             print(output.read_text())
     assert up.returncode == 0
     assert not is_listening(port)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("flags", [[], ["--secure"]], ids=str)
+def test_killed_front_is_reported_until_up_runs_without_fronts(tmp_path, flags):
+    base, data = free_base(), tmp_path.resolve() / "data"
+    words = [
+        "up",
+        "--nodes",
+        "1",
+        "--no-probe",
+        "--no-restart",
+        "--base-port",
+        str(base),
+        "--data",
+        str(data),
+    ]
+
+    def status():
+        return subprocess.run(
+            [*COMITY, "status", "--data", data], capture_output=True, text=True, check=False
+        ).stdout
+
+    @contextmanager
+    def running(*more):
+        with subprocess.Popen([*COMITY, *words, *flags, *more], stdout=subprocess.PIPE, text=True) as up:
+            try:
+                assert any(line.startswith("ready ") for line in up.stdout)
+                yield up
+            finally:
+                up.terminate()
+
+    with running("--etcd") as up:
+        os.kill(child_writing_to(up.pid, data / "etcd-1.log"), signal.SIGKILL)
+        until("a problem", lambda: "no front serves its etcd store" in status(), pause_s=2)
+    with running():
+        assert "none is running for keyspace etcd" in (text := status())
+        assert text.startswith("healthy")
 
 
 def test_rights_of_a_deployed_front_suffice_for_etcd_and_for_no_other_data():

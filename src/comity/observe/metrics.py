@@ -91,6 +91,7 @@ class _Collector:
         yield from self._data_safety_metrics()
         yield from self._load_metrics()
         yield from self._integrity_metrics()
+        yield from self._etcd_front_metrics()
 
     def _request_metrics(self) -> Iterable[Metric]:
         metrics = self.host.metrics
@@ -310,6 +311,17 @@ class _Collector:
             findings.add_metric([kind], count)
         yield findings
         yield CounterMetricFamily("comity_repairs", "Completed repairs of this node.", value=status.repairs)
+
+    def _etcd_front_metrics(self) -> Iterable[Metric]:
+        text = "Fronts of an etcd store that are `serving` or `down`. Only the store's leader reports them."
+        counts = GaugeMetricFamily("comity_etcd_fronts", text, labels=["keyspace", "state"])
+        text = "1 if no front serves an etcd store, although one should run or the store has leases."
+        unserved = GaugeMetricFamily("comity_etcd_store_unserved", text, labels=["keyspace"])
+        for name, fronts in self.host.cluster_status.etcd_fronts().items():
+            counts.add_metric([name, "serving"], len(fronts.serving))
+            counts.add_metric([name, "down"], len(fronts.down))
+            unserved.add_metric([name], fronts.is_stranded)
+        return counts, unserved
 
     def _named_replicas(self) -> Iterable[tuple[str, Any]]:
         return [(group.name, group) for group in self.host.router.replicas.values()]

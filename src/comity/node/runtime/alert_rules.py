@@ -18,6 +18,7 @@ from comity.node.runtime.messages.core import GroupSample, NodeSample, StoreSamp
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.observe.absence import AWAY, LOST_DATA, UNLINKED, Absence
 from comity.observe.background_tasks import BACKEND_CLEANUP
+from comity.observe.etcd_fronts import StoreFronts
 from comity.observe.integrity import NO_MAJORITY, REPAIR_WAITS
 from comity.units import DAY_S, MIB
 
@@ -218,6 +219,33 @@ def failing_tasks(cleanup: bool, cluster: AlertInput) -> Findings:
                 if (task == BACKEND_CLEANUP.name) == cleanup
             ]
         )
+    }
+
+
+def etcd_fronts_in(cluster: AlertInput) -> dict[str, StoreFronts]:
+    """Return the fronts of each etcd store, by keyspace. Of two leaders' reports, the later one counts."""
+    samples = sorted(cluster.statuses.values(), key=lambda each: each.at_ms)
+    return dict(
+        sorted({name: each for sample in samples for name, each in sample.etcd_fronts.items()}.items())
+    )
+
+
+def etcd_fronts_down(cluster: AlertInput) -> Findings:
+    """Find fronts that have ceased to serve, without being told to stop."""
+    return {
+        f"front {url}": f"is down, or cannot serve the etcd store in keyspace {name}"
+        for name, fronts in etcd_fronts_in(cluster).items()
+        for url in fronts.down
+    }
+
+
+def etcd_stores_unserved(cluster: AlertInput) -> Findings:
+    """Find etcd stores whose clients or leases wait for a front."""
+    return {
+        f"keyspace {name}": "no front serves its etcd store"
+        + (", so its leases do not end" if fronts.leases else "")
+        for name, fronts in etcd_fronts_in(cluster).items()
+        if fronts.is_stranded
     }
 
 
@@ -594,6 +622,25 @@ RULES = (
         f"comity_task_failing{{task='{BACKEND_CLEANUP.name}'}} > 0",
         partial(failing_tasks, True),
         topic="tasks",
+    ),
+    Rule(
+        "etcd-front-down",
+        "A front of etcd's API has not served for 20 s, and was not stopped on purpose.",
+        "Start it again, or remove the cause that its log names. If it is gone for good, run "
+        "`comity etcd --forget URL`, with its `--keyspace` if it had one.",
+        "max by (keyspace) (comity_etcd_fronts{state='down'}) > 0",
+        etcd_fronts_down,
+        topic="etcd",
+    ),
+    Rule(
+        "etcd-store-unserved",
+        "No front serves an etcd store, although one should run or the store has leases. Leases end only "
+        "while a front runs.",
+        "Start a [front](etcd-api.md#health). If the store needs none for now, run "
+        "`comity etcd --forget all`, with its `--keyspace` unless that is `etcd`.",
+        "max by (keyspace) (comity_etcd_store_unserved) > 0",
+        etcd_stores_unserved,
+        topic="etcd",
     ),
     Rule(
         "catch-up-stuck",

@@ -37,6 +37,7 @@ from comity.node.runtime.messages.core import (
 )
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.absences import absence_of
+from comity.node.status.etcd_fronts import fronts_by_keyspace
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
@@ -54,6 +55,7 @@ from comity.observe.cluster_view import (
     split_alert_name,
 )
 from comity.observe.error_codes import by_known_code
+from comity.observe.etcd_fronts import StoreFronts
 from comity.observe.messages import message_of
 from comity.observe.status import Addresses
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
@@ -176,6 +178,7 @@ class ClusterStatus:
             keeps_history=True,
             failing_tasks=context.events.failing_tasks.report(context.now_ns),
             refusals=describe_refusals(self.readiness.availability()),
+            etcd_fronts=self.etcd_fronts(),
             **msgspec.structs.asdict(resources),
         )
 
@@ -199,6 +202,13 @@ class ClusterStatus:
         """Return the state of each etcd store that has a replica here, by group ID."""
         catalogue, replicas = self.metadata.catalogue, self.router.replicas.items()
         return {number: found for number, group in replicas if (found := sample_store(group, catalogue))}
+
+    def etcd_fronts(self) -> dict[str, StoreFronts]:
+        """Return the fronts of each etcd store that this node leads, by keyspace."""
+        led = [
+            each.keyspace for number, each in self.stores().items() if self.router.replicas[number].is_leader
+        ]
+        return fronts_by_keyspace(self.router, self.metadata.catalogue, led)
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
         # Separate limits keep comity's own commands from displacing those of applications.

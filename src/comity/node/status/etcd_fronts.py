@@ -1,17 +1,17 @@
-"""Reads which fronts serve the etcd stores that this node leads; see `comity.keyspaces.front_roster`."""
+"""Reads which fronts serve an etcd store; see `comity.keyspaces.front_roster`."""
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import hiredis
 
 from comity.formats.keyspace_names import store_key
-from comity.keyspaces import spared, stores
+from comity.keyspaces import spared
+from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.front_roster import UNATTENDED, is_front, roster_key
+from comity.keyspaces.stores import fronts_key
 from comity.keyspaces.write_state import state_of
-from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.observe.etcd_fronts import StoreFronts
@@ -20,64 +20,39 @@ from comity.store.errors import EngineError
 MAX_LISTED, MAX_URL_BYTES = 100, 300
 
 
-@dataclass(eq=False)
-class FrontsReport:
-    """The source of `NodeSample.etcd_fronts`."""
+def fronts_by_keyspace(
+    router: KeyRouter, catalogue: Catalogue, names: Iterable[str]
+) -> dict[str, StoreFronts]:
+    """Return the fronts of the stores in these keyspaces, as the local replicas know them. While the stores
+    take no writes, fronts cannot register, and there is nothing to report.
+    """
+    writes = state_of(catalogue)
+    if writes.follower or (writes.is_blocked and not writes.spares_stores):
+        return {}
+    return {name: found for name in names if (found := _fronts_of(router, catalogue, name)) is not None}
 
-    router: KeyRouter
-    metadata: MetadataGroup
-    _version: int = -1
-    _reserved: tuple[str, ...] = ()
-    _unmarked: tuple[str, ...] = ()
-    """The keyspaces that may hold a store without being reserved, as of the catalogue's `_version`."""
 
-    def by_keyspace(self) -> dict[str, StoreFronts]:
-        """Return the fronts of each store. While it takes no writes they cannot register, nor need they."""
-        catalogue = self.metadata.catalogue
-        writes = state_of(catalogue)
-        if writes.follower or (writes.is_blocked and not writes.spares_stores):
-            return {}
-        if self._version != catalogue.version:
-            self._version, self._reserved = catalogue.version, spared.reserved_in(catalogue)
-            self._unmarked = tuple(
-                name for name in catalogue.shard_maps() if stores.may_be_store(catalogue, name)
-            )
-        return {
-            name: found
-            for name in (*self._reserved, *self._unmarked)
-            if (found := self._fronts_of(name)) is not None
-        }
-
-    def _fronts_of(self, name: str) -> StoreFronts | None:
-        key = store_key(name)
-        group = self.router.tables[0].route_key(key)
-        if not (isinstance(group, LogReplicaBase) and group.is_leader):
-            return None
-        match self._read(b"REV.INFO", key):
-            case [revision, _, leases, _, _, _, _, cluster, *_] if revision and (
-                cluster or name in self._reserved
-            ):
-                live, roster = (
-                    self._read(b"HKEYS", stores.fronts_key(name)),
-                    self._read(b"HKEYS", roster_key(name)),
-                )
-                if live is not None and roster is not None:
-                    down = {*filter(is_front, roster)}.difference(live)
-                    return StoreFronts(
-                        _listed(live), _listed(down), leases, UNATTENDED in roster and not down
-                    )
+def _fronts_of(router: KeyRouter, catalogue: Catalogue, name: str) -> StoreFronts | None:
+    if (info := _read(router, b"REV.INFO", store_key(name))) is None:
         return None
+    leases, opened_by = info[2], info[7]
+    if not opened_by and spared.mark_of(catalogue, name) != spared.RESERVED:
+        return None  # It is a Redis application's map.
+    live, roster = (_read(router, b"HKEYS", key(name)) for key in (fronts_key, roster_key))
+    if live is None or roster is None:
+        return None
+    down = {*filter(is_front, roster)}.difference(live)
+    return StoreFronts(_listed(live), _listed(down), leases, UNATTENDED in roster and not down)
 
-    def _read(self, command: bytes, key: bytes) -> list[Any] | None:
-        """Return the reply of the local replica, or None if there is none or it fails."""
-        group = self.router.tables[0].route_key(key)
-        if not isinstance(group, LogReplicaBase) or group.installing_snapshot:
-            return None
-        reader = hiredis.Reader()
+
+def _read(router: KeyRouter, command: bytes, key: bytes) -> list[Any] | None:
+    """Return the reply of the local replica, or None if there is none or it fails."""
+    group, reader = router.tables[0].route_key(key), hiredis.Reader()
+    if isinstance(group, LogReplicaBase) and not group.installing_snapshot:
         with suppress(EngineError):  # A failed disk must not prevent the status that reports it.
             reader.feed(b"".join(group.machine.read([[command, key]], 2)))
-        reply = reader.gets()
-        return reply if isinstance(reply, list) else None
+    reply = reader.gets()
+    return reply if isinstance(reply, list) else None
 
 
 def _listed(urls: Iterable[bytes]) -> tuple[str, ...]:

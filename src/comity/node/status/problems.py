@@ -14,7 +14,13 @@ from comity.formats.handshake import find_key_conflicts
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.keyspaces.progress import cancellation_text, dismissal_command
 from comity.node.runtime import container_advice
-from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE, RULES, etcd_stores, remedy_for
+from comity.node.runtime.alert_rules import (
+    KEYSPACE_UNAVAILABLE,
+    RULES,
+    etcd_fronts_in,
+    etcd_stores,
+    remedy_for,
+)
 from comity.node.status import quorum, two_clusters
 from comity.node.status.survey import NO_ADDRESS, Survey, name_nodes
 from comity.observe import integrity
@@ -75,6 +81,7 @@ def find_problems(survey: Survey) -> list[Problem]:
         *_backend_faults(survey),
         *_keyspace_faults(survey),
         *_large_collections(survey),
+        *_stores_without_fronts(survey),
         *_long_revisions(survey),
         *_unfinished_work(survey),
         *_scrub_findings(survey),
@@ -285,6 +292,15 @@ def _long_revisions(survey: Survey) -> Iterator[Problem]:
             text = "its etcd store has long revisions, which clients in Lua round, so that they miss changes"
             remedy = f"Other clients need nothing. For APISIX and the like, run {command}."
             yield _problem(WARNING, "revisions-long", "alerts", subject, text, remedy)
+
+
+def _stores_without_fronts(survey: Survey) -> Iterator[Problem]:
+    """Name the etcd stores for which that is no reason for an alert."""
+    for name, fronts in etcd_fronts_in(survey.alert_input).items():
+        if fronts.lacks_front and not fronts.is_stranded:
+            text = f"no front serves the etcd store in keyspace {name}"
+            remedy = remedy_for("etcd-store-unserved", "", {})
+            yield _problem(WARNING, "etcd-store-idle", "etcd", "cluster", text, remedy)
 
 
 def _refusals(survey: Survey) -> Iterator[Problem]:

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from comity.node.runtime.alert_rules import etcd_fronts_in
 from comity.node.status.problems import PROBLEM, UNKNOWN, WARNING, Problem, find_problems
 from comity.node.status.survey import Report, Survey, name_nodes
 from comity.observe.availability import list_keyspaces
@@ -19,7 +20,7 @@ class HealthVerdict(NamedTuple):
     """`HEALTHY`, `DEGRADED`, `UNAVAILABLE` or `UNKNOWN`. Warnings leave a cluster healthy."""
     headline: str
     areas: dict[str, str]
-    """A summary of availability, the backup, certificates and versions."""
+    """A summary of availability, the backup, certificates, versions and any etcd fronts."""
     problems: list[Problem]
 
     @property
@@ -56,6 +57,8 @@ def judge(reports: Sequence[Report]) -> HealthVerdict:
         "certificates": _attention(problems, "tls") or _certificates(survey),
         "versions": _attention(problems, "versions") or _versions(survey),
     }
+    if fronts := _etcd_fronts(survey):
+        areas["etcd fronts"] = fronts
     return HealthVerdict(state, f"{state}: {', '.join([nodes, *counts])}", areas, problems)
 
 
@@ -125,6 +128,11 @@ def _certificates(survey: Survey) -> str:
 def _versions(survey: Survey) -> str:
     text = ", ".join(sorted({status.version for status in survey.statuses.values()}))
     return _qualified(text, set(survey.statuses), survey)
+
+
+def _etcd_fronts(survey: Survey) -> str:
+    stores = etcd_fronts_in(survey.alert_input)
+    return "; ".join(f"{fronts.describe()} for keyspace {name}" for name, fronts in stores.items())
 
 
 def _qualified(text: str, checked: set[int], survey: Survey) -> str:
