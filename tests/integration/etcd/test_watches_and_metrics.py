@@ -2,6 +2,7 @@
 
 import base64
 import http.client
+import threading
 
 import pytest
 from aetcd.rpc import rpc_pb2 as pb
@@ -48,6 +49,26 @@ def test_revoked_lease_arrives_as_one_response_with_previous_values(site):
         assert [(each.type, each.kv.mod_revision, each.prev_kv.value) for each in events] == [
             (1, revision, name) for name in names
         ]
+
+
+def test_compaction_while_a_front_stalls_cancels_only_a_later_watcher(site):
+    client = site.client(front := site.front())
+    first = client.call("Put", key=b"k", value=b"0").header.revision
+    current, may_run = watch(client, key=b"k", prev_kv=True), threading.Event()
+    front.loop.call_soon_threadsafe(may_run.wait)
+    try:
+        revisions = [site.run(f"REV.PUT etcd:map k {value}")[0] for value in (1, 2, 3)]
+        site.run(f"REV.COMPACT etcd:map {revisions[-1]}")
+        site.run("REV.TICK etcd:map")
+    finally:
+        may_run.set()
+    previous = []
+    while len(previous) < 3:
+        response = next(current)
+        assert not response.canceled
+        previous += [each.prev_kv.value for each in response.events]
+    assert previous == [b"0", b"1", b"2"]
+    assert next(watch(client, key=b"k", start_revision=first + 1)).compact_revision == revisions[-1]
 
 
 @pytest.mark.parametrize("loss", ["REV.JUMP etcd:map", "REV.LOAD etcd:map BEGIN; REV.LOAD etcd:map END 0 0"])

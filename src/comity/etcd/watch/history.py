@@ -141,7 +141,7 @@ class History:
     async def _ask(self, first: int, bounds: list[bytes], options: tuple[Word, ...]) -> Any:
         link = self._link
         if time.monotonic() >= self._old_words_until_s:
-            spans = b"BOUNDS", len(bounds), *bounds
+            spans: list[Word] = [b"BOUNDS", len(bounds), *bounds]
             try:
                 return await link.read_alone(b"REV.EVENTS", link.key, first, *spans, b"COMPACTED", *options)
             except CallError as error:

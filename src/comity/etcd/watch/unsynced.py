@@ -7,6 +7,7 @@ first, and so collect the others on their way to the present.
 import asyncio
 import heapq
 import itertools
+import time
 from collections.abc import Iterable
 from operator import attrgetter
 
@@ -21,6 +22,10 @@ MAX_BATCH_WATCHERS = 2000
 FAIR_TURN = 4
 """One in this many batches starts at the watcher that has waited longest, wherever the others are."""
 POLL_S = 0.05
+GATHER_S = 0.1
+"""How long a new watcher that is far behind waits for others. etcd's client resumes one after the other."""
+MAX_BURST_S = 3.0
+"""While such watchers keep arriving, a scan of the history waits for them, but only this long."""
 
 _position = attrgetter("next_revision")
 
@@ -56,7 +61,7 @@ class UnsyncedReader:
     def __init__(self, history: History, synced: SyncedReader) -> None:
         self._history, self._synced = history, synced
         self._new = _Queue()
-        """Those that have just been created. One small batch is enough for a narrow range."""
+        """New ones that are far behind. One small batch is enough for a narrow range."""
         self._near, self._far = _Queue(), _Queue()
         """Those within `NEAR_REVISIONS` of the present, and the others."""
         self._held = _Queue()
@@ -65,10 +70,17 @@ class UnsyncedReader:
         """Those whose streams have no room. Nothing is read or kept for them."""
         self._places: dict[Watcher, _Queue | None] = {}
         """The queue of each member, or None while it is in a batch."""
+        self._burst_began_s = self._burst_ends_s = 0.0
 
     def add(self, watcher: Watcher, *, is_new: bool = False) -> None:
         """Add a watcher that the synced reader cannot serve."""
-        self._enqueue(watcher, self._new if is_new else None)
+        if not is_new or self._is_near(watcher):
+            self._enqueue(watcher)
+            return
+        self._enqueue(watcher, self._new)
+        if (now_s := time.monotonic()) > self._burst_ends_s:
+            self._burst_began_s = now_s
+        self._burst_ends_s = now_s + GATHER_S
 
     def discard(self, watcher: Watcher) -> None:
         """Remove a watcher if it is a member."""
@@ -92,12 +104,14 @@ class UnsyncedReader:
 
     # Queues
 
+    def _is_near(self, watcher: Watcher) -> bool:
+        return self._history.known_revision - watcher.next_revision < NEAR_REVISIONS
+
     def _enqueue(self, watcher: Watcher, queue: _Queue | None = None) -> None:
         if not watcher.outlet.has_room:
             queue = self._victims.get(watcher.outlet) or self._victims.setdefault(watcher.outlet, _Queue())
         elif queue is None:
-            is_near = self._history.known_revision - watcher.next_revision < NEAR_REVISIONS
-            queue = self._near if is_near else self._far
+            queue = self._near if self._is_near(watcher) else self._far
         self._places[watcher] = queue
         queue.add(watcher)
 
@@ -107,16 +121,23 @@ class UnsyncedReader:
             if watcher in self._places:
                 self._enqueue(watcher, queue)
 
+    def _is_in_burst(self) -> bool:
+        return time.monotonic() < min(self._burst_ends_s, self._burst_began_s + MAX_BURST_S)
+
     async def _run_new(self) -> None:
         while True:
             await self._new.wait()
+            if len(self._new.watchers) < WATCHERS_PER_PAGE:
+                await asyncio.sleep(GATHER_S)
             await self._run_batch(self._new, list(itertools.islice(self._new.watchers, WATCHERS_PER_PAGE)))
 
     async def _run_queue(self, queue: _Queue) -> None:
         covered = 0  # By the last batch from the lowest revision. The next one will get about as far.
         for turn in itertools.count(1):
             await queue.wait()
-            if turn % FAIR_TURN:
+            if queue is self._far and self._is_in_burst():
+                await asyncio.sleep(GATHER_S)
+            elif turn % FAIR_TURN:
                 lowest = min(map(_position, queue.watchers))
                 covered = await self._run_batch(queue, queue.from_revision(lowest, 2 * covered))
             else:

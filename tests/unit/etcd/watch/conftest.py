@@ -15,6 +15,7 @@ def scenario(monkeypatch):
     monkeypatch.setattr(session, "RETRY_S", 0)
     monkeypatch.setattr(unsynced, "RETRY_S", 0)
     monkeypatch.setattr(unsynced, "POLL_S", 0)
+    monkeypatch.setattr(unsynced, "GATHER_S", 0)
     monkeypatch.setattr(synced, "PATIENCE_S", 0)
     monkeypatch.setattr(history, "OLD_WORDS_S", 10**6)
     monkeypatch.setattr(service, "TICK_S", 10**6)

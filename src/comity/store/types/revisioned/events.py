@@ -37,8 +37,8 @@ from comity.store.values.tree import Tree
 _SKIPPED_COST_DIVISOR = 4
 """A change of another name costs a page this fraction of its size, because it is loaded too."""
 _SKIP_AFTER = 16
-_NAMED_VISITS = 2 * PAGE_VISITS
-"""The most entries that a page visits in order to find its changes by name."""
+_NAMED_SPANS, _NAMED_VISITS = 100, 2 * PAGE_VISITS
+"""The most spans and entries that a page visits in order to find its changes by name."""
 _SEARCH_VISITS = 16
 """A search in a tree takes as long as a visit of this many neighbouring entries."""
 _PAST_CHUNK = 64
@@ -122,7 +122,7 @@ def _keys_by_name(
     ones. Return None if that takes too long for a page, or longer than `log_visits` entries of the log.
     """
     limit, visits = min(_NAMED_VISITS, log_visits), 2 * _SEARCH_VISITS * len(bounds)
-    if visits > limit:
+    if len(bounds) > 2 * _NAMED_SPANS or visits > limit:
         return None
     spans = list(_spans(bounds))
     if visits + sum(map(source.size_of, spans)) > limit:
@@ -148,7 +148,8 @@ def _search_span(source: RevisionedMap, span: Span, start: bytes) -> Iterator[tu
     yield high - low, [entry[:POSITION_BYTES] + name for name, entry in current if entry >= start]
     at, end = past_ranks(source, span)
     while at < end:
-        chunk, found = list(each_item(past, at, min(end, at + _PAST_CHUNK))), []
+        chunk = list(each_item(past, at, min(end, at + _PAST_CHUNK)))
+        found: list[bytes] = []
         for key, entry in chunk:
             if (ended := key[-POSITION_BYTES:]) >= start:
                 name = name_in_past(key)
