@@ -27,6 +27,7 @@ def main() -> int:
     add("--gb", type=float, default=1.0, help="the size of the store (default: 1)")
     add("--changes", type=int, default=10**6, help="how far back watchers resume (default: 1000000)")
     add("--streams", type=int, nargs="+", default=[1, WATCHERS], help="their streams (default: 1 1000)")
+    add("--nodes", type=int, choices=(1, 3), default=3, help="the nodes that serve them (default: 3)")
     options = parser.parse_args()
     if min(options.rounds, options.gb, options.changes) <= 0:
         parser.error("--rounds, --gb and --changes must be above 0")
@@ -41,7 +42,7 @@ def main() -> int:
     if names := [name for name in BURDENS if name in rows]:
         missed += disturb(names, round(options.gb * 1e9))
     if names := [name for name in SHAPES if name in rows]:
-        missed += resume(names, options.changes, options.streams)
+        missed += resume(names, options.changes, options.streams, options.nodes)
     print("\n".join(f"missed: {each}" for each in missed) or "all limits were met")
     return 1 if missed else 0
 

@@ -5,10 +5,9 @@ import random
 import time
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
-from itertools import batched
 from typing import NamedTuple
 
 import grpc
@@ -26,8 +25,8 @@ from comity.units import MIB
 
 MAX_RATIO = 3.0
 VALUE_BYTES = 100
-KEYS_PER_PREFIX, WIDE_KEYS = 20, 30_000
-QUIET_SHARE = 0.01
+QUIET_KEYS, WIDE_KEYS = 20, 30_000
+QUIET_SHARE, FIRST_BUSY_KEY_SHARE = 0.01, 0.05
 CHANNELS = 10
 SETTLED_CPU_SHARE = 0.2
 
@@ -53,12 +52,28 @@ SHAPES = {
 """The busy prefixes share nearly all changes. The wide one has too many keys to be searched by name."""
 
 
+def _transactions(keys: Iterable[bytes]) -> Iterator[set[bytes]]:
+    """Group keys for transactions, which cannot put a key twice. A repeated key waits for the next one."""
+    group: set[bytes] = set()
+    repeated: list[bytes] = []
+    for key in keys:
+        if key in group:
+            repeated.append(key)
+        group.add(key)
+        if len(group) >= PUTS_PER_TXN:
+            yield group
+            group, repeated = set(repeated), []
+    yield from filter(None, (group, set(repeated)))
+
+
 def _keys_to_change(count: int) -> Iterator[bytes]:
     """Yield the keys of the history. At its end every watcher has an event, and so must read all of it."""
     rng = random.Random(1)
     for _ in range(count):
-        kind = b"quiet" if rng.random() < QUIET_SHARE else b"busy"
-        yield b"%b/%04d/%d" % (kind, rng.randrange(WATCHERS), rng.randrange(KEYS_PER_PREFIX))
+        if rng.random() < QUIET_SHARE:
+            yield b"quiet/%04d/%d" % (rng.randrange(WATCHERS), rng.randrange(QUIET_KEYS))
+        else:
+            yield b"busy/%04d/%d" % (rng.randrange(WATCHERS), rng.random() >= FIRST_BUSY_KEY_SHARE)
     yield from (b"%b/%04d/0" % (kind, number) for kind in (b"quiet", b"busy") for number in range(WATCHERS))
     yield b"wide/0"
 
@@ -76,13 +91,16 @@ class Store:
         with grpc.insecure_channel(self._endpoint) as channel, ThreadPoolExecutor(8) as pool:
             kv = KVStub(channel)
 
-            def write(keys: tuple[bytes, ...]) -> tuple[int, set[bytes]]:
-                puts = [{"request_put": {"key": key, "value": bytes(VALUE_BYTES)}} for key in set(keys)]
-                return kv.Txn(pb.TxnRequest(success=puts), TIMEOUT_S).header.revision, set(keys)
+            def write(keys: set[bytes]) -> tuple[int, set[bytes]]:
+                request = pb.TxnRequest()
+                for key in keys:
+                    put = request.success.add().request_put
+                    put.key, put.value = key, bytes(VALUE_BYTES)
+                return kv.Txn(request, TIMEOUT_S).header.revision, keys
 
-            wide = batched((b"wide/%d" % number for number in range(WIDE_KEYS)), PUTS_PER_TXN, strict=False)
+            wide = _transactions(b"wide/%d" % number for number in range(WIDE_KEYS))
             self._first = max(revision for revision, _ in pool.map(write, wide)) + 1
-            written = pool.map(write, batched(_keys_to_change(changes), PUTS_PER_TXN, strict=False))
+            written = pool.map(write, _transactions(_keys_to_change(changes)))
             for self._last, keys in sorted(written, key=lambda each: each[0]):
                 for key in keys:
                     self._revisions[key].append(self._last)
@@ -90,7 +108,7 @@ class Store:
 
     def settle(self) -> None:
         """Wait until the servers have finished their background work."""
-        for _ in range(60):
+        for _ in range(20):
             before = cpu_seconds(self._pids)
             time.sleep(0.5)
             if cpu_seconds(self._pids) - before < 0.5 * SETTLED_CPU_SHARE:
@@ -119,12 +137,18 @@ class Store:
 
 
 async def _watch(stub: WatchStub, watches: list[tuple[pb.WatchCreateRequest, int]]) -> None:
-    """Read one stream until each of its watchers has had its number of events."""
+    """Read one stream until each of its watchers has had its number of events. Like etcd's Go client, ask for
+    the next watcher only when the last one has been created.
+    """
     left = {watch_id: count for watch_id, (_, count) in enumerate(watches)}
-    call = stub.Watch((pb.WatchRequest(create_request=request) for request, _ in watches), timeout=TIMEOUT_S)
-    async for response in call:
+    requests = (pb.WatchRequest(create_request=request) for request, _ in watches)
+    call = stub.Watch(timeout=TIMEOUT_S)
+    await call.write(next(requests))
+    while (response := await call.read()) is not grpc.aio.EOF:
         if response.canceled or len(response.events) > left.get(response.watch_id, 0):
             raise LoadFailed(f"watcher {response.watch_id} was cancelled, or got too many events")
+        if response.created and (request := next(requests, None)):
+            await call.write(request)
         left[response.watch_id] -= len(response.events)
         if not left[response.watch_id]:
             del left[response.watch_id]
@@ -156,15 +180,15 @@ def _run_row(comity: Fronts, ours: Store, theirs: Store, name: str, streams: int
     return missed
 
 
-def resume(names: list[str], changes: int, stream_counts: list[int]) -> list[str]:
+def resume(names: list[str], changes: int, stream_counts: list[int], nodes: int) -> list[str]:
     """Print the rows, and return the limits that they miss."""
-    with Fronts() as comity, Etcd(len(comity.cluster.nodes)) as etcd:
+    with Fronts(nodes=nodes) as comity, Etcd(nodes) as etcd:
         comity.start()
         leader = etcd.leader() or etcd.nodes[0]
         ours = Store(comity.endpoint, comity.pids())
         theirs = Store(f"{leader.host}:{leader.port}", [node.pid or 0 for node in etcd.nodes])
-        for store in (ours, theirs):
-            store.fill(changes)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda store: store.fill(changes), (ours, theirs)))
         for store in (ours, theirs):
             store.settle()
         print(

@@ -1,8 +1,8 @@
-"""Three nodes with a front beside each."""
+"""Nodes with a front beside each."""
 
 import sys
 
-from benchmarks.systems import Comity
+from benchmarks.systems import NODES, Comity
 from comity.chaos.ports import free_ports
 from comity.ops.processes import ServerProcess, wait_until
 
@@ -10,8 +10,8 @@ from comity.ops.processes import ServerProcess, wait_until
 class Fronts(Comity):
     """The load goes to the first front, as etcd's goes to one member."""
 
-    def __init__(self, memory_bytes: int = 0) -> None:
-        super().__init__()
+    def __init__(self, memory_bytes: int = 0, nodes: int = NODES) -> None:
+        super().__init__(nodes)
         self.fronts: list[ServerProcess] = []
         self.endpoint = ""
         if memory_bytes:
