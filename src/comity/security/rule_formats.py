@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from comity.security import users
 from comity.store.command_table import TABLE
+from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.registry import TYPES
 
 _FORMAT_BY_NAME = {
@@ -12,6 +13,8 @@ _FORMAT_BY_NAME = {
     **{
         f"@{group.acl_category}": each.kind.min_format for each in TYPES if each.kind for group in each.groups
     },
+    # Nodes accept these commands at once, but one of the last release would not know their names.
+    **dict.fromkeys(users.VARIANT_OF.values(), WITH_GUARDED_STORES),
 }
 
 
@@ -22,7 +25,7 @@ def rule_needing_upgrade(rules_of_users: Iterable[bytes], cluster_format: int) -
             user = users.read(rules)
             for selector in (user.root, *user.selectors):
                 for rule in selector.commands:
-                    name = rule[1:].partition("|")[0]
-                    if cluster_format < _FORMAT_BY_NAME.get(name, 0):
-                        return f"a rule on '{name}'"
+                    for name in (rule[1:].partition("|")[0], rule[1:]):
+                        if cluster_format < _FORMAT_BY_NAME.get(name, 0):
+                            return f"a rule on '{name}'"
     return ""

@@ -29,7 +29,7 @@ from comity.store.errors import CommandError
 MAX_COUNT = 1_000_000
 """The most denials that one report counts for."""
 _CLUSTER_ID = re.compile(rb"[0-9a-f]{32}")
-_FRONT_COMMANDS = [*(name for name in TABLE if name.startswith(b"REV.")), b"INFO"]
+_FRONT_COMMANDS = [*(name for name, entry in TABLE.items() if entry.group == "revmap"), b"INFO"]
 """The commands whose permissions a front asks for. INFO guards its metrics."""
 
 

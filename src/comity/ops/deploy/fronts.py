@@ -34,7 +34,7 @@ from comity.store.command_table import TABLE
 USER, EXTRA = FRONT_USER, "etcd"
 RULES = (
     *("~etcd:*", "+@connection", "-@dangerous"),
-    *(f"+{name.decode().lower()}" for name in sorted(TABLE) if name.startswith(b"REV.")),
+    *(f"+{name.decode().lower()}" for name in sorted(TABLE) if TABLE[name].group == "revmap"),
     *("+set", "+del", "+exists", "+hsetex", "+hgetall", "+hdel"),
     *("+comity.identify", "+comity.routes", "+comity.session", "+comity.consistency", "+comity.status"),
     *("+keyspace|list", "+keyspace|info", "+keyspace|create", "+config|get", "+comity.clusterid"),

@@ -9,6 +9,7 @@ from tests.support.upgraded_cluster import NEW, WAIT_S, Upgraded, short_day  # n
 
 from comity.keyspaces.front_roster import roster_key
 from comity.keyspaces.stores import fronts_key
+from comity.ops.deploy import fronts
 
 pytestmark = pytest.mark.slow
 URL = "http://front:2379"
@@ -31,6 +32,9 @@ def test_finalizing_reserves_each_store_and_nothing_else(node):
     before = contents(admin)
     assert "finalize" in admin("KEYSPACE RESERVE etcd")
     assert "finalize" in admin("CONFIG SET etcd:comity-spared-from reserved")
+    for rule in ("+rev.copying", "-keyspace|reserve"):
+        assert "a rule on" in admin(f"ACL SETUSER tool {rule}")
+    assert admin(["ACL", "SETUSER", "front", *fronts.RULES]) == OK
     assert is_reserved(admin) is None
 
     assert admin("COMITY.FINALIZE") == NEW.newest
