@@ -43,7 +43,8 @@ def is_outage(error: redis.RedisError) -> bool:
 def _with_errors(reply: Any) -> Any:
     if isinstance(reply, list):
         return list(map(_with_errors, reply))
-    return DefaultParser.parse_error(str(reply)) if isinstance(reply, hiredis.ReplyError) else reply
+    parse_error: Callable[[str], Exception] = DefaultParser.parse_error
+    return parse_error(str(reply)) if isinstance(reply, hiredis.ReplyError) else reply
 
 
 class ToolConnection:

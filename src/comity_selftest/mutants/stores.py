@@ -11,7 +11,7 @@ from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.store.types.revisioned import loading
 from comity.store.types.revisioned.versions import RevisionedMap
 
-_restored_settings = vars(bootstrap)["_restored_settings"]
+_restored_settings = bootstrap._restored_settings  # noqa: SLF001 - the mutant wraps it
 
 RESERVED = "Only the REV commands reach the keyspace of a store"
 NEVER_REPEATS = "No revision of a store repeats or goes back"
