@@ -19,7 +19,7 @@ EXCEPTIONS = {
     "cli/chaos.py:chaos": 156,
     "cli/chaos.py:_Run.execute": 94,
     "cli/check.py:check": 81,
-    "cli/diff.py:diff": 83,
+    "cli/diff.py:diff": 73,
     "cli/explore.py:explore": 126,
     "cli/import_data.py:import_": 109,
     "cli/lab.py:run_flp": 74,

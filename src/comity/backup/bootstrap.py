@@ -29,6 +29,7 @@ from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import Catalogue, DesiredState, with_decision, with_groups
+from comity.keyspaces.long_revisions import known_list
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.keyspaces.options import is_lattice
 from comity.node.groups.base import GroupHandle
@@ -132,6 +133,7 @@ def restored_catalogue(image: Image, node: int, version: int, min_shift: int = 0
         databases=old.databases,
         on_all_voters=tuple(name for name in old.on_all_voters if name in placed),
         isolation=old.isolation,
+        long_revisions=known_list(old),
         index_names=old.index_names,
         indexes={home: each for home, each in old.indexes.items() if home not in left_out}
         if old.indexes is not UNSET

@@ -19,6 +19,7 @@ from comity.cli.progress import pluralize
 
 if TYPE_CHECKING:
     from comity.ops.diff.comparison import Finding
+    from comity.ops.diff.side import Side
 
 MAX_JSON_FINDINGS = 1000
 PROGRESS_INTERVAL_S = 10.0
@@ -57,8 +58,6 @@ def diff(
     import redis
 
     from comity.ops.diff.comparison import UNKNOWN, Comparison
-    from comity.ops.diff.side import Side
-    from comity.ops.transfer.servers import SourceServers, reachable_options
 
     if a.startswith(ETCD_SCHEMES) or b.startswith(ETCD_SCHEMES):
         fail("diff", NO_ETCD, 2)
@@ -75,20 +74,7 @@ def diff(
             listed.append({"kind": kind, "database": number, "key": decode_key(name), "detail": detail})
 
     with ExitStack() as stack:
-        sides, numbers = [], []
-        for name, url in (("A", a), ("B", b)):
-            try:
-                options = reachable_options(url if "://" in url else f"redis://{url}")
-                side = Side(name, SourceServers(options, master), match.encode(errors="surrogateescape"))
-                sides.append(stack.enter_context(closing(side)))
-                side.servers.discover()
-            except (redis.RedisError, ValueError, OSError) as error:
-                fail("diff", f"{name}: {error}", 2)
-            numbers.append(options.get("db", database))
-        selected = None if numbers == [None, None] else (numbers[0] or 0, numbers[1] or 0)
-        if selected is None and match == "*" and all(side.servers.is_comity for side in sides):
-            for side in sides:
-                side.servers.read_stores(side.servers.find_stores())
+        sides, selected = _open_sides(stack, (a, b), master, match, database)
         shown_s = time.monotonic()
 
         def advance() -> None:
@@ -116,3 +102,29 @@ def diff(
         typer.echo(f"read {pluralize(comparison.keys, 'key')}{scope}: {outcome}")
     if different or unknown:
         raise typer.Exit(1 if different else 2)
+
+
+def _open_sides(
+    stack: ExitStack, urls: tuple[str, str], master: str, match: str, database: int | None
+) -> tuple[list[Side], tuple[int, int] | None]:
+    """Connect to both servers. Return them with the database to compare in each, or None for all."""
+    import redis
+
+    from comity.ops.diff.side import Side
+    from comity.ops.transfer.servers import SourceServers, reachable_options
+
+    sides, numbers = [], []
+    for name, url in zip("AB", urls, strict=True):
+        try:
+            options = reachable_options(url if "://" in url else f"redis://{url}")
+            side = Side(name, SourceServers(options, master), match.encode(errors="surrogateescape"))
+            sides.append(stack.enter_context(closing(side)))
+            side.servers.discover()
+        except (redis.RedisError, ValueError, OSError) as error:
+            fail("diff", f"{name}: {error}", 2)
+        numbers.append(options.get("db", database))
+    selected = None if numbers == [None, None] else (numbers[0] or 0, numbers[1] or 0)
+    if selected is None and match == "*" and all(side.servers.is_comity for side in sides):
+        for side in sides:
+            side.servers.read_stores(side.servers.find_stores())
+    return sides, selected

@@ -19,6 +19,8 @@ from comity.etcd import place
 from comity.etcd.errors import RefusedError
 from comity.etcd.import_source import EtcdSource
 from comity.formats.etcd_limits import REQUEST_BYTES
+from comity.formats.etcd_stores import MapInfo
+from comity.formats.keyspace_names import store_key
 from comity.ops.connecting import connect
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import explain_error
@@ -28,7 +30,7 @@ from comity.store.state.probe_keys import make_probe_key
 from comity.store.types.data_type import PAGE_ELEMENTS, Digest, Words
 from comity.store.types.registry import digest_of
 from comity.store.types.revisioned.loading import NAMES
-from comity.store.types.revisioned.transfer import load_commands, source_commands
+from comity.store.types.revisioned.transfer import RUNNING_SOURCE, load_commands, source_commands
 
 DRAFT_TTL_MS = 600_000
 """How long an unfinished copy outlives its last part, if the import is killed."""
@@ -66,7 +68,7 @@ class _Destination(ServerReader):
     """The map in a cluster. It is also the `Source` from which a copy is read back."""
 
     def __init__(self, client: Client, keyspace: str) -> None:
-        self._client, self._keyspace, self.key = client, keyspace, place.map_key(keyspace)
+        self._client, self._keyspace, self.key = client, keyspace, store_key(keyspace)
         self.draft = make_probe_key(f"{keyspace}:importing-{secrets.token_hex(8)}".encode())
 
     def _reply_to(self, command: Words) -> Any:
@@ -90,6 +92,11 @@ class _Destination(ServerReader):
         except redis.ResponseError as error:
             if reply_code(error) != "REVLOADING":  # Only --overwrite gets this far, and replaces it.
                 raise
+
+    def evidence(self) -> Words:
+        """Return the words that keep a copy's revisions short, if the cluster's format has them."""
+        is_old = MapInfo(*self.call((b"REV.INFO", self.draft))).quota_bytes is None
+        return () if is_old else RUNNING_SOURCE
 
     def digest(self, key: bytes) -> Digest | None:
         return digest_of(source_commands(self, key))
@@ -146,7 +153,9 @@ def _copy(source: EtcdSource, target: _Destination, overwrites: bool, advance: C
     target.prepare()
     before = None if overwrites else target.state()
     try:
-        commands = load_commands(target.draft, source.revision, source.rows(), source.leases())
+        commands = load_commands(
+            target.draft, source.revision, source.rows(), source.leases(), target.evidence()
+        )
         wanted = digest_of(target.write(commands, advance))
         if (
             target.digest(target.draft) != wanted

@@ -20,6 +20,7 @@ from comity.etcd.errors import RefusedError
 from comity.etcd.lanes import Lane, Outcome, Words
 from comity.etcd.store_id import open_store
 from comity.formats.etcd_stores import is_long
+from comity.formats.keyspace_names import store_key
 from comity.node.auth.write_gate import STANDBY
 
 NO_LEADER_AFTER_S = 3.0
@@ -48,7 +49,7 @@ class Link:
 
     def __init__(self, url: str, keyspace: str, advertised_url: str) -> None:
         self.keyspace = keyspace
-        self.key = place.map_key(keyspace)
+        self.key = store_key(keyspace)
         self.member_id = id_of(advertised_url.encode())
         self.cluster_id = 0
         self.revision = 0

@@ -12,6 +12,8 @@ from comity.client.topology import LINEARIZABLE
 from comity.etcd.connections import Ask
 from comity.etcd.errors import RefusedError
 from comity.formats import phrases
+from comity.formats.etcd_stores import is_long
+from comity.formats.keyspace_names import store_key
 from comity.keyspaces import spared
 from comity.keyspaces.stores import PROTOCOL
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
@@ -30,11 +32,6 @@ class _Keyspace(msgspec.Struct):
     """None in a cluster whose format cannot reserve a keyspace."""
 
 
-def map_key(keyspace: str) -> bytes:
-    """Return the key of the map in a keyspace."""
-    return f"{keyspace}:map".encode()
-
-
 async def open_map(ask: Ask, keyspace: str, seen_revision: int) -> tuple[bytes, int]:
     """Create the keyspace if necessary, check it, and send REV.OPEN, which moves the revision ahead after a
     restore. Return the cluster's ID and the revision. Raise `RefusedError`.
@@ -47,13 +44,31 @@ async def open_map(ask: Ask, keyspace: str, seen_revision: int) -> tuple[bytes, 
 
 
 async def _open(ask: Ask, keyspace: str, cluster: bytes, seen_revision: int, *options: str) -> int:
+    if may_be_short := await _has_been_short(ask, keyspace):
+        options += ("SHORT",)
     try:
-        revision: int = (await ask("REV.OPEN", map_key(keyspace), cluster, seen_revision, *options))[0]
+        revision: int = (await ask("REV.OPEN", store_key(keyspace), cluster, seen_revision, *options))[0]
     except redis.ResponseError as error:
         if reply_code(error) == "WRONGTYPE":
             raise RefusedError(f"{keyspace}:map holds other data; choose another --keyspace") from None
         raise
+    if may_be_short and is_long(revision):
+        await note_long_revisions(ask, keyspace)
     return revision
+
+
+async def _has_been_short(ask: Ask, keyspace: str) -> bool:
+    try:
+        return bool(await ask("COMITY.CLUSTERID", "SHORT", keyspace))
+    except redis.ResponseError as error:
+        if reply_code(error) == "ERR":  # The last release does not know the word.
+            return False
+        raise
+
+
+async def note_long_revisions(ask: Ask, keyspace: str) -> None:
+    """Make every later store in a keyspace begin above the long revisions of its present one."""
+    await ask("COMITY.CLUSTERID", "LONG", keyspace)
 
 
 async def _exists(ask: Ask, keyspace: str) -> bool:
@@ -104,8 +119,10 @@ async def _reserve(ask: Ask, keyspace: str) -> None:
     try:
         await ask("KEYSPACE", "RESERVE", keyspace)
     except redis.ResponseError as error:
-        if reply_code(error) == "ERR":
+        if phrases.HOLDS_OTHER_KEYS in str(error):
             raise RefusedError(f"{error}, or choose another --keyspace") from None
+        if reply_code(error) in ("ERR", "TRYAGAIN"):  # Another front may be creating it.
+            raise redis.ConnectionError(str(error)) from None
         raise
 
 

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from comity.etcd import place
 from comity.etcd.connections import Word
 from comity.etcd.link import Link
 from comity.etcd.space_options import SpaceOptions
@@ -50,6 +51,8 @@ class Upkeep:
             self._has_unsent_flags = False
             if info.cluster and not (info.is_short or is_long(info.revision)):
                 await link.write(b"REV.OPEN", link.key, info.cluster, 0)
+            if is_long(info.revision):  # It may have become so since it was opened.
+                await place.note_long_revisions(lambda *words: link.others.submit(words), link.keyspace)
 
     def _warn_of_old_format(self) -> None:
         if self._would_warn:

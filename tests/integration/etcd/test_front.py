@@ -181,6 +181,7 @@ def test_flushall_spares_the_map(site):
 def test_revision_does_not_go_back_when_the_map_is_lost(site, loss):
     client = site.client()
     seen = max(revision_after(client) for _ in range(5))
+    site.run("REV.COPYING")
     site.run(loss)
     assert until("a read", lambda: getattr(client.call("Range", key=b"k"), "header", None)).revision > seen
     assert revision_after(client) > seen
@@ -193,7 +194,8 @@ def test_new_front_does_not_repeat_the_revisions_of_a_lost_map(site, drops_keysp
     if drops_keyspace:
         site.run("KEYSPACE DROP etcd DELETE")
     else:
-        site.redis.delete(*site.redis.keys())
+        site.run("REV.COPYING")
+        site.run("DEL etcd:map")
     assert "compacted" in getattr(site.client().call("Range", key=b"k", revision=seen + 1), "message", "")
 
 
@@ -221,7 +223,7 @@ def test_new_front_makes_the_revision_jump_when_a_restore_has_dropped_the_cluste
             ],
             "evicts",
         ),
-        (["SET etcd:map other"], "holds other data"),
+        (["SET etcd:map other"], "holds other keys"),
     ],
 )
 def test_front_refuses_an_unfit_keyspace(site, setup, reason):

@@ -196,6 +196,15 @@ def test_keyspace_with_an_applications_keys_is_not_reserved():
     assert admin("KEYSPACE RESERVE etcd") == OK
 
 
+def test_front_that_starts_beside_another_is_told_to_try_again():
+    admin = Client(started(3))
+    other, replies = Client(admin.cluster), set()
+    admin.send("KEYSPACE CREATE etcd SPAREDFROM all")
+    while OK not in replies:
+        replies.add(other("KEYSPACE RESERVE etcd"))
+    assert {each.split()[0] for each in replies} == {"TRYAGAIN", OK}
+
+
 def test_dropped_store_frees_its_prefix():
     admin = cluster_with_store()
     assert admin("KEYSPACE DROP etcd DELETE", 10_000) == OK

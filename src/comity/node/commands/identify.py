@@ -1,4 +1,4 @@
-"""The commands that spare a front of etcd's API the rights of an administrator.
+"""The commands that spare etcd's fronts, and the tools that copy its stores, the rights of an administrator.
 
 COMITY.IDENTIFY checks a client's credentials by the rules of a login at this node. The front passes its
 client's address, so that wrong passwords delay only that client, and `comity-allow` and the audit log apply.
@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from comity.formats import resp
-from comity.keyspaces.catalogue import RESTORED_VERSION, Catalogue, with_tokens
-from comity.keyspaces.write_state import state_of, was_claimed
+from comity.keyspaces import long_revisions
+from comity.keyspaces.catalogue import Catalogue, with_tokens
 from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import MAX_NAME_BYTES, Authenticator, AuthResult
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.front_audit import EtcdClient, words_for
-from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
+from comity.node.dispatch.local import ADMIN_FLAGS, CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
 from comity.security import revocations, tokens
 from comity.security.rights import KEY, Denial, Permissions
@@ -35,7 +35,7 @@ _FRONT_COMMANDS = [*(name for name, entry in TABLE.items() if entry.group == "re
 
 @dataclass(eq=False)
 class IdentifyCommand(Commands):
-    """The handlers of COMITY.IDENTIFY and COMITY.CLUSTERID."""
+    """The handlers of COMITY.IDENTIFY, COMITY.CLUSTERID and REV.COPYING."""
 
     updates: CatalogueUpdates
     authenticator: Authenticator
@@ -46,9 +46,16 @@ class IdentifyCommand(Commands):
                 "certified-user issue-time] [PASSWORD username password|TOKEN token|CERTIFICATE "
                 "username unix-time-milliseconds]", -3, f"{ADMIN_FLAGS} secret", self._identify, "comity",
                 "7.0.0", "Return an etcd client's user and its rights to a map, or audit its call"),
-            NodeCommand("COMITY.CLUSTERID [cluster-id]", -1, ADMIN_FLAGS, self._cluster_id, "comity", "7.0.0",
-                "Return the cluster's ID, or set it if the cluster has none"),
+            NodeCommand("COMITY.CLUSTERID [cluster-id|SHORT short-keyspace|LONG long-keyspace]", -1,
+                ADMIN_FLAGS, self._cluster_id, "comity", "7.0.0",
+                "Return or first set the cluster's ID, or whether a keyspace has had only short revisions"),
+            NodeCommand("REV.COPYING", 1, f"dangerous {CLIENT_FLAGS}", self._copying, "comity", "7.0.0",
+                "Let this connection's other commands reach the etcd stores that its user may use"),
         )  # fmt: skip
+
+    def _copying(self, connection: Connection, args: list[bytes]) -> bytes:
+        self.admission.access.set_copying(connection)
+        return resp.OK
 
     def _cluster_id(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """The ID is never replaced, because to a front a second one would look like a restore.
@@ -58,8 +65,10 @@ class IdentifyCommand(Commands):
         if len(args) == 1:
             current = self.updates.control.catalogue
             found = current.settings.get(CLUSTER_ID_SETTING, "")
-            is_known = found or _has_predecessor(current)
+            is_known = found or long_revisions.has_predecessor(current)
             return resp.bulk(found.encode()) if is_known else resp.null(connection.protocol)
+        if len(args) == 3 and args[1].upper() in (b"SHORT", b"LONG"):
+            return self._revisions(connection, args[1].upper() == b"LONG", args[2].decode(errors="replace"))
         if len(args) > 2 or not _CLUSTER_ID.fullmatch(args[1]):
             raise CommandError(b"ERR syntax error")
         if reason := self.admission.access.gate.reason(connection):
@@ -75,6 +84,20 @@ class IdentifyCommand(Commands):
             )
 
         return self.updates.change(connection, edit, "the cluster's ID", has_id)
+
+    def _revisions(self, connection: Connection, is_long: bool, keyspace: str) -> bytes | None:
+        """Return 1 if a keyspace has had only short revisions, or record that it has long ones."""
+        current = self.updates.control.catalogue
+        if not is_long:
+            return resp.integer(int(long_revisions.is_short(current, keyspace)))
+        if not long_revisions.is_short(current, keyspace):
+            return resp.OK
+        return self.updates.change(
+            connection,
+            lambda catalogue: long_revisions.with_long(catalogue, keyspace),
+            "the note of long revisions",
+            lambda catalogue: not long_revisions.is_short(catalogue, keyspace),
+        )
 
     def _identify(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Reply with null, or with: the user, the commands that it may run on the map, a token if a password
@@ -195,11 +218,6 @@ class IdentifyCommand(Commands):
         return self.updates.change(
             connection, edit, "the token", lambda each: bool(each.token_key), resp.array([])
         )
-
-
-def _has_predecessor(catalogue: Catalogue) -> bool:
-    """Return whether a cluster was restored, recovered or a standby, so that its clients may know more."""
-    return catalogue.version >= RESTORED_VERSION or was_claimed(state_of(catalogue))
 
 
 def _commands_in(names: bytes) -> list[bytes]:

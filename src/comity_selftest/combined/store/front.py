@@ -6,12 +6,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from comity.etcd import place
+from comity.formats.keyspace_names import store_key
 from comity.simulator.mutants.mutation import Replacement
 from comity.simulator.runtime.cluster import Cluster
 from comity_selftest.combined.history import STORE
 from comity_selftest.harness.tools import Tools, addresses_of
 
-KEY = place.map_key(STORE)
+KEY = store_key(STORE)
 
 
 def replacements(tools: Tools) -> Iterator[Replacement]:

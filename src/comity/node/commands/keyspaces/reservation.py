@@ -4,7 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.keyspaces import spared, stores
+from comity.formats.phrases import HOLDS_OTHER_KEYS
+from comity.keyspaces import creation, spared, stores
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
@@ -36,7 +37,7 @@ class Reservation:
                 if isinstance(found, bytes):
                     done(found)
                 elif found.other_keys:
-                    done(resp.error(f"ERR the keyspace '{name}' holds other keys: rename or delete them"))
+                    done(resp.error(f"ERR the keyspace '{name}' {HOLDS_OTHER_KEYS}: rename or delete them"))
                 else:
                     updates.propose(edit, f"the reservation of keyspace '{name}'", holds, done)
 
@@ -46,5 +47,7 @@ class Reservation:
             raise KeyspaceError(spared.NEEDS_UPGRADE)
         if holds(updates.control.catalogue):
             return resp.OK
+        if creation.is_unfinished(updates.control.catalogue, name):
+            return resp.error(f"TRYAGAIN keyspace '{name}' is being created: nothing was done; try again")
         edit(updates.control.catalogue)
         return updates.answer_later(connection, begin)
