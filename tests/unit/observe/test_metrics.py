@@ -27,6 +27,7 @@ def test_series_of_rules_and_panels_exist_before_the_first_command() -> None:
     assert set(re.findall(r"\b(?:comity|process)_\w+", text)) - names <= {
         "comity_certificate_ends_seconds",  # It needs TLS.
         *("comity_store_full", "comity_store_used_share"),  # They need an etcd store.
+        *("comity_etcd_fronts", "comity_etcd_store_unserved"),  # So do these.
         "comity_promise_holds",  # The panels of these three say why they are empty.
         "comity_commands_total",
         "comity_request_duration_seconds_bucket",
