@@ -37,28 +37,34 @@ async def in_turns[T](items: list[T]) -> AsyncIterator[list[T]]:
 class Change:
     """A put or a deletion, from a row of `REV.EVENTS`."""
 
-    __slots__ = ("_encodings", "_row", "is_deletion", "key", "revision", "size")
+    __slots__ = ("_full", "_plain", "_row", "is_deletion", "key", "revision", "size")
 
     def __init__(self, row: list[Any]) -> None:
-        key, value, _, revision, version, _, *previous = row
-        self.key: bytes = key
-        self.revision: int = revision
-        self.is_deletion = not version
-        self.size = CHANGE_BYTES + len(key) + len(value) + (len(previous[0][1]) if previous else 0)
+        self.key: bytes = row[0]
+        self.revision: int = row[3]
+        self.is_deletion = not row[4]
+        self.size = CHANGE_BYTES + len(row[0]) + len(row[1]) + (len(row[6][1]) if len(row) > 6 else 0)
         self._row = row
-        self._encodings = [b"", b""]
+        self._plain = self._full = b""
 
     def encoded(self, with_previous: bool) -> bytes:
         """Return the event as a field of a `WatchResponse`, to be appended to the response's encoding."""
-        with_previous = with_previous and len(self._row) > 6
-        if not self._encodings[with_previous]:
-            response = pb.WatchResponse()
-            event = response.events.add(type=kv_pb2.Event.DELETE if self.is_deletion else kv_pb2.Event.PUT)
-            fill_key_value(event.kv, self._row[:6])
-            if with_previous:
-                fill_key_value(event.prev_kv, self._row[6])
-            self._encodings[with_previous] = response.SerializeToString()
-        return self._encodings[with_previous]
+        if with_previous and len(self._row) > 6:
+            self._full = self._full or self._encode(self._row[6])
+            return self._full
+        self._plain = self._plain or self._encode(None)
+        return self._plain
+
+    def _encode(self, previous: list[Any] | None) -> bytes:
+        response = pb.WatchResponse()
+        event = response.events.add()
+        if self.is_deletion:
+            event.type = kv_pb2.Event.DELETE
+        fill_key_value(event.kv, self._row[:6])
+        if previous:
+            fill_key_value(event.prev_kv, previous)
+        encoding: bytes = response.SerializeToString()
+        return encoding
 
 
 class Changes(NamedTuple):
