@@ -143,9 +143,9 @@ class Checks:
             ):
                 raise ViolationFound("watch", f"{call} says that {name} was {previous} before {revision}")
         self.counts["event"] += len(events)
-        if self._is_compacted(watch.start, call):
+        if self._is_compacted(int(str(call.words[2])), call):  # The call's times are those of its last page.
             if not watch.takes_compacted:
-                raise ViolationFound("watch", f"from {watch.start}, {call} has read a compacted revision")
+                raise ViolationFound("watch", f"{call} has read a compacted revision")
             self.counts["event in its grace"] += len(events)
 
     def _is_compacted(self, revision: int, call: Call) -> bool:
