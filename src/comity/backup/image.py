@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import chain
 
 from comity.formats.keyspace_names import key_prefix, label_of, store_key
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.keyspaces import databases, spared
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, CatalogueDecoder
 from comity.keyspaces.migrations import METADATA_SHARDS
@@ -22,7 +23,6 @@ from comity.store.commands.two_phase import encode_decide
 from comity.store.engines.layout import HASH_BYTES, VALUE, Cell
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.state_machine import StateMachine
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.state.txn_table import TxnId

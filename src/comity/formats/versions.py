@@ -27,6 +27,9 @@ older formats.
 FIRST = 1
 """The initial format."""
 
+WITH_GUARDED_STORES = 18
+"""etcd's stores are reserved, have a quota, and keep their revisions short."""
+
 REQUIRES_FINALIZE = phrases.REQUIRES_FINALIZE
 """The error text for a feature whose format is not active yet."""
 

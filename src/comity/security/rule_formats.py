@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from contextlib import suppress
 
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.security import users
 from comity.store.command_table import TABLE
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.registry import TYPES
 
 _FORMAT_BY_NAME = {

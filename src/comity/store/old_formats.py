@@ -82,5 +82,3 @@ WITH_SEARCH_SNAPSHOTS = 17  # COMITY.STAMP and COMITY.UNSTAMP.
 WITH_SPARED_KEYSPACES = 17  # The catalogue marks the keyspaces that flushes spare.
 WITH_STRICT_RANGE_OPTIONS = 17  # ZREVRANGE and its relatives reject REVERSED.
 WITH_VALIDATED_COUNTS = 17  # COMITY.COUNT.
-
-WITH_GUARDED_STORES = 18  # etcd's stores are reserved, have a quota, and keep their revisions short.

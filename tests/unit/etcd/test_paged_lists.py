@@ -8,7 +8,7 @@ from aetcd.rpc import rpc_pb2 as pb
 from tests.support.revisioned_map import Map
 
 from comity.etcd.ranges import Listing, Listings, range_words
-from comity.store.old_formats import WITH_GUARDED_STORES
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.types.revisioned import commands, ranges
 
 pytestmark = pytest.mark.slow

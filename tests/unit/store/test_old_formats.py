@@ -240,7 +240,6 @@ ROWS = {
     "WITH_SPARED_KEYSPACES": Row(17, mark_of_a_keyspace, b"all"),
     "WITH_STRICT_RANGE_OPTIONS": Row(17, reply("ZADD z 0 a", "ZREVRANGE z + - REVERSED"), b"*1\r\n$1\r\na"),
     "WITH_VALIDATED_COUNTS": Row(17, reply("COMITY.COUNT 0"), b"-ERR"),
-    "WITH_GUARDED_STORES": Row(18, reply("REV.TICK map STORE"), b"-ERR"),
 }
 
 

@@ -13,6 +13,7 @@ import hiredis
 
 from comity.formats import resp
 from comity.formats.keyspace_names import store_key
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.keyspaces import spared, stores
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.front_roster import roster_key
@@ -21,7 +22,6 @@ from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.router import KeyRouter
 from comity.security.reserved import loses_access
 from comity.security.rights import Permissions
-from comity.store.old_formats import WITH_GUARDED_STORES
 
 
 class Contents(NamedTuple):

@@ -7,7 +7,7 @@ import pytest
 from tests.support.plain_revisioned_map import PlainMap
 from tests.support.revisioned_map import MANY, Map
 
-from comity.store.old_formats import WITH_GUARDED_STORES
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.types.revisioned import commands, events, transactions, versions
 
 NAMES = [b"\0", b"a", b"a\0", b"a\0\xff", b"a\1", b"ab", b"b", b"b\xff", b"c", b"\xff"]

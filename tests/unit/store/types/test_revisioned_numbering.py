@@ -8,7 +8,7 @@ from tests.support.replies import parse_replies
 from tests.support.state_machines import SMALL, Log, Replica
 
 from comity.formats.etcd_stores import FIRST_LONG
-from comity.store.old_formats import WITH_GUARDED_STORES
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.types.revisioned import renumbering, transfer
 
 NOW_MS = 1_800_000_000_000

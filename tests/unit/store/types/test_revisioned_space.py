@@ -5,7 +5,7 @@ import random
 import pytest
 from tests.support.revisioned_map import Map
 
-from comity.store.old_formats import WITH_GUARDED_STORES
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.types.revisioned import space
 from comity.store.types.revisioned.space import DEFAULT_QUOTA_BYTES, KEPT_MS, SAMPLE_INTERVAL_MS
 

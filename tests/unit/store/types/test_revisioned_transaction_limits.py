@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 from tests.support.revisioned_map import Map
 
 from comity.formats.etcd_limits import MAX_TXN_OPS, MAX_TXN_PARTS, TXN_OPS, is_too_long
-from comity.store.old_formats import WITH_GUARDED_STORES, WITH_REVISIONED_MAPS
+from comity.formats.versions import WITH_GUARDED_STORES
+from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.types.revisioned import errors, transactions
 
 LIMITS = {

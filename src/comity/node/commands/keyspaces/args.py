@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 
 from comity.formats.keyspace_names import key_prefix
 from comity.formats.phrases import DROP_SIBLINGS, SPARED_FROM, UNKNOWN_MARK
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.keyspaces import spared
 from comity.keyspaces.catalogue import KeyspaceError
-from comity.store.old_formats import WITH_GUARDED_STORES
 
 KEYWORDS = ("REPLICATION", "CONSISTENCY", "REPLICAS", "PARTITION", "SHARDS", "NODES")
 """The options of KEYSPACE CREATE and ALTER that take one case-insensitive value."""

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.phrases import HOLDS_OTHER_KEYS
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.keyspaces import creation, spared, stores
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspaces.args import parse_name
 from comity.node.control.store_survey import Contents, survey
-from comity.store.old_formats import WITH_GUARDED_STORES
 
 
 @dataclass(eq=False)

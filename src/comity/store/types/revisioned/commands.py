@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 
 from comity.formats.etcd_stores import is_long
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.command import (
     METADATA_ACCESS,
     ONE_KEY,
@@ -23,7 +24,7 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import bulk, joined_bulks
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_GUARDED_STORES, WITH_REVISIONED_MAPS
+from comity.store.old_formats import WITH_REVISIONED_MAPS
 from comity.store.state.context import CommandContext
 from comity.store.types.revisioned import (
     errors,

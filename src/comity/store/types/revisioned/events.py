@@ -8,8 +8,8 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import zip_longest
 
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.revisioned import errors
 from comity.store.types.revisioned.layout import (
     FACTS,

@@ -13,10 +13,10 @@ from typing import Any
 from comity.formats.etcd_stores import is_long
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.command import METADATA_ACCESS
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.revisioned import errors, leases, numbering, space

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from itertools import chain
 
 from comity.formats.etcd_limits import MAX_TXN_OPS, MAX_TXN_PARTS, TXN_OPS, Shape, is_too_long
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.revisioned import errors
 from comity.store.types.revisioned.layout import Span
 from comity.store.types.revisioned.requests import (

@@ -8,8 +8,8 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from comity.formats.etcd_limits import MAX_TXN_PARTS, TXN_OPS
+from comity.formats.versions import WITH_GUARDED_STORES
 from comity.store.errors import CommandError
-from comity.store.old_formats import WITH_GUARDED_STORES
 from comity.store.types.revisioned import errors, ranges, space
 from comity.store.types.revisioned.layout import ENTRY, NUMBER, NUMBER_BYTES, Span
 from comity.store.types.revisioned.ranges import PAGE_ROWS, Budget, Page, encode_row, row_of
