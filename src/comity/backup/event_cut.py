@@ -27,6 +27,7 @@ from comity.keyspaces.catalogue import Catalogue, CatalogueDecoder, DestructiveE
 from comity.node.clients.command_info import without_once
 from comity.node.dispatch.flushes.destructive import DROP_WITH_DOCUMENTS, flush_target
 from comity.replica import NEVER, Committed, EntryKind
+from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.commands.two_phase import DECIDE, committed_by
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import decode_batch, decode_proposal
@@ -43,10 +44,11 @@ class _Entry(NamedTuple):
     """The transactions that it commits, with their participants."""
     emptied_indexes: list[int]
     """The search indexes whose documents it deletes."""
+    deletes_moved_keys: bool
 
 
 def _read(entry: Committed) -> _Entry:
-    stamp_ms, commits, emptied = 0, {}, []
+    stamp_ms, commits, emptied, deletes_moved_keys = 0, {}, [], False
     with suppress(msgspec.MsgspecError):
         if entry.kind == EntryKind.COMMAND:
             proposal = decode_proposal(entry.payload)
@@ -54,9 +56,11 @@ def _read(entry: Committed) -> _Entry:
             for args in (args for batch in proposal.batches for args in decode_batch(batch).commands if args):
                 if args[0] == DECIDE:
                     commits.update(committed_by(args))
+                elif args[0] == DELETE_MIGRATED:
+                    deletes_moved_keys = True
                 elif (search_index := index_emptied_by(args)) is not None:
                     emptied.append(search_index)
-    return _Entry(entry, stamp_ms, commits, emptied)
+    return _Entry(entry, stamp_ms, commits, emptied, deletes_moved_keys)
 
 
 _GAP = Committed(NEVER, 0, EntryKind.NOOP, b"")
@@ -268,6 +272,10 @@ class EventCut:
         )
         if self._commits_own_flush(entry) or (may_have_effect and self._deletes_documents(entry)):
             self._stop(number, entry.stamp_ms)
+            return
+        moves = self.catalogue.migrations.values() if self.catalogue and entry.deletes_moved_keys else ()
+        if any(number in each.sources for each in moves):  # The event's catalogue looks for the keys here.
+            del self.running[number]
             return
         self._outcomes |= dict.fromkeys(entry.commits, True)
         context, flush_all = machine.context, machine.context.flush_all
