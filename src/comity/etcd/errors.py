@@ -48,7 +48,7 @@ _needs_newer_format = partial(
 )
 """The front counts operations itself, so the map refuses them only while its format has a lower limit."""
 
-_ERROR_BY_CODE = {
+_ERROR_BY_CODE: dict[str, Callable[[], CallError]] = {
     "REVFUTURE": future_revision,
     "REVNOLEASE": lease_not_found,
     "REVLEASEEXISTS": lease_exists,

@@ -37,6 +37,7 @@ RETRIES = (
     "too many logins are", "too many other metadata", "too many short-lived clients",
     "… metadata changes are", "…: nothing was done;", "the leader has not learned",
     "a transaction of the batch", "the pipeline stalled", "the shards of this index",
+    "the keys of keyspace",
 )  # fmt: skip
 """These concern one request or client, or end with the load or the change that causes them."""
 PASSING = ("INDETERMINATE", *(f"TRYAGAIN {text}" for text in RETRIES))
@@ -55,7 +56,7 @@ LASTING = {
     ),
     Refusal.DISK: ("MISCONF this node cannot write to its disk",),
     Refusal.SCRIPT: ("BUSY comity is busy running a script",),
-    Refusal.MAXMEMORY: ("OOM command not allowed when used memory",),
+    Refusal.MAXMEMORY: ("OOM command not allowed when used memory", "OOM the etcd store has reached"),
     Refusal.WRITE_BLOCK: ("READONLY writes are blocked",),
     Refusal.STANDBY: ("READONLY this cluster is a standby",),
 }
