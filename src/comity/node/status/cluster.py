@@ -57,6 +57,7 @@ from comity.observe.cluster_view import (
 from comity.observe.error_codes import by_known_code
 from comity.observe.etcd_fronts import StoreFronts
 from comity.observe.messages import message_of
+from comity.observe.refusals import Refusal
 from comity.observe.status import Addresses
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -204,11 +205,15 @@ class ClusterStatus:
         return {number: found for number, group in replicas if (found := sample_store(group, catalogue))}
 
     def etcd_fronts(self) -> dict[str, StoreFronts]:
-        """Return the fronts of each etcd store that this node leads, by keyspace."""
-        led = [
+        """Return the fronts of each etcd store that this node leads, by keyspace. Without memory or disk
+        space, fronts still serve but cannot register, so nothing is known of them.
+        """
+        led = {
             each.keyspace for number, each in self.stores().items() if self.router.replicas[number].is_leader
-        ]
-        return fronts_by_keyspace(self.router, self.metadata.catalogue, led)
+        }
+        states = self.readiness.availability() if led else {}
+        full = {name for name, each in states.items() if each.cause in (Refusal.MAXMEMORY, Refusal.DISK)}
+        return fronts_by_keyspace(self.router, self.metadata.catalogue, sorted(led - full))
 
     def _slow_commands(self) -> Iterable[SlowCommand]:
         # Separate limits keep comity's own commands from displacing those of applications.

@@ -104,12 +104,15 @@ def test_every_node_lists_the_fronts_and_doctor_and_metrics_show_a_dead_one():
     assert sum(line in render(host) for host in site.cluster.hosts.values()) == 1
 
 
-@pytest.mark.parametrize("closing", [f"CLAIM {'a' * 32} primary", "BLOCK"])
+@pytest.mark.parametrize(
+    "closing",
+    [f"COMITY.WRITES CLAIM {'a' * 32} primary", "COMITY.WRITES BLOCK", "CONFIG SET etcd:maxmemory 1"],
+)
 def test_fronts_are_not_missed_while_they_cannot_register(closing):
     site = Site()
     site.running = {URLS[0]}
     site.wait(REGISTER_INTERVAL_S)
-    site.client(f"COMITY.WRITES {closing}")
+    site.client(closing)
     site.wait(2 * REGISTRATION_S)
     assert site.problems() == {}
 
