@@ -80,6 +80,13 @@ def test_quota_changes_only_if_it_is_given(call, text, quota_bytes):
     assert call("INFO")[QUOTA] == quota_bytes
 
 
+def test_default_quota_does_not_double_whenever_a_front_asks_for_it_again(call, monkeypatch):
+    monkeypatch.setattr(space, "DEFAULT_QUOTA_BYTES", QUOTA_BYTES)
+    fill_up(call)
+    call("TICK STORE QUOTA 0")
+    assert call("INFO")[QUOTA] == QUOTA_BYTES
+
+
 @pytest.mark.parametrize("way", ["RESTORE", "RENAME", "LOAD", "OPEN"])
 def test_restored_or_imported_store_has_a_quota_of_twice_its_size(call, way):
     large = b"x" * (QUOTA_BYTES - 1000)

@@ -46,7 +46,9 @@ def configure(target: RevisionedMap, quota_bytes: int | None, retention: tuple[i
     if quota_bytes:
         space = replace(space, quota_bytes=NO_QUOTA if quota_bytes < 0 else min(quota_bytes, NO_QUOTA))
     elif quota_bytes == 0 or not space.quota_bytes:
-        space = replace(space, quota_bytes=max(DEFAULT_QUOTA_BYTES, 2 * target.size_bytes))
+        # Each start of a front may ask for the default, which must not double the quota of a full store.
+        needed_bytes = min(2 * target.size_bytes, space.quota_bytes or NO_QUOTA)
+        space = replace(space, quota_bytes=max(DEFAULT_QUOTA_BYTES, needed_bytes))
     if retention is not None:
         space = replace(space, keep_ms=retention[0], keep_revisions=retention[1])
     if space != header.space:
