@@ -12,6 +12,7 @@ from comity.etcd.wire.calls import CallError
 from comity.store.types.revisioned.leases import MAX_STEP_MS
 
 INTERVAL_S = 0.3
+MIN_PAUSE_S = 0.02
 
 
 class Ticker:
@@ -40,11 +41,12 @@ class Ticker:
 
         The next tick makes up for the time of a round trip, or leases would last that share longer. It can
         make up only for what lies within `MAX_STEP_MS` of the earlier reading, at which a lease may have been
-        renewed just before the reply.
+        renewed just before the reply. So the pause shrinks as round trips grow.
         """
         link, clock, has_leases = self._link, 0, False
         due_s = 0.0  # When the lease clock should have shown `clock`.
         while True:
+            pause_s, sent_s = INTERVAL_S, time.monotonic()
             with suppress(CallError):
                 if has_leases:
                     elapsed_ms = int((time.monotonic() - due_s) * 1000)
@@ -54,9 +56,11 @@ class Ticker:
                 now_s, moved_s = time.monotonic(), (reply[1] - clock) / 1000
                 lag_s = min(now_s - due_s, MAX_STEP_MS / 1000) - moved_s if has_leases and moved_s >= 0 else 0
                 clock, due_s, has_leases = reply[1], now_s - max(0, lag_s), bool(reply[2])
+                if has_leases and now_s - sent_s < MAX_STEP_MS / 1000:
+                    pause_s = max(MIN_PAUSE_S, INTERVAL_S - 2 * (now_s - sent_s))
                 if reply[3]:
                     self.wake()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(pause_s)
 
     async def run_sweeps(self) -> None:
         """Tick as fast as the map answers while it has something to sweep."""

@@ -69,10 +69,9 @@ class World:
         return self.now_s - began_s
 
 
-@pytest.mark.ci_cases("3")
-@pytest.mark.parametrize("fronts", [1, 3])
-def test_round_trips_do_not_lengthen_a_lease(monkeypatch, fronts):
-    world = World(monkeypatch, lambda: 0.02)
+@pytest.mark.parametrize(("fronts", "delay_s"), [(3, 0.02), (1, 0.1)])
+def test_round_trips_do_not_lengthen_a_lease(monkeypatch, fronts, delay_s):
+    world = World(monkeypatch, lambda: delay_s)
     assert 60 <= world.run(world.lifetime_s(60), *world.clocks(fronts)) <= 61
 
 
