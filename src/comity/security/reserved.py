@@ -61,6 +61,10 @@ class PermissionsBesideStores(Permissions):
         """See `Permissions`."""
         return PermissionsBesideStores(self.name, self.user, self._keyspaces, is_copying=True)
 
+    def may_replace(self, key: bytes) -> bool:
+        """See `may_replace_store`."""
+        return self._is_copying and not self.denial(TABLE[b"REV.LOAD"], [b"REV.LOAD", key, b"BEGIN"])
+
     def is_cached_as_allowed(self, args: list[bytes]) -> bool:
         """See `Permissions`."""
         is_outside = args[0].upper() not in _WITHOUT_KEYS and not any(map(self._is_inside, args))
@@ -132,6 +136,11 @@ def loses_access(rights: Permissions, keyspace: str) -> bool:
         if command.group == "revmap"
     ]
     return rights.user.enabled and any(not rights.denial(*each) and after.denial(*each) for each in calls)
+
+
+def may_replace_store(rights: Permissions | None, keyspace: str) -> bool:
+    """Return whether a connection has sent REV.COPYING, and its user may write a keyspace's store."""
+    return isinstance(rights, PermissionsBesideStores) and rights.may_replace(store_key(keyspace))
 
 
 def _keyspace(key: bytes) -> str:

@@ -175,6 +175,19 @@ def test_reservation_does_not_end_by_the_way(admin, command):
     assert admin(f"DEL {KEY}").startswith(REFUSAL)
 
 
+@pytest.mark.parametrize(
+    ("rule", "may"), [("", False), ("(%R~etcd:* +@revmap)", False), ("+acl|setuser", True)]
+)
+def test_only_a_user_who_may_replace_the_store_can_end_its_reservation(rule, may):
+    admin = cluster_with_store()
+    words = ["ACL", "SETUSER", "user", "on", ">pw", *JOBS.split(), "+config", *filter(None, [rule])]
+    assert admin(words) == OK
+    replies = Client(admin.cluster).pipeline(
+        "AUTH user pw", "REV.COPYING", "CONFIG SET etcd:comity-spared-from all"
+    )
+    assert [each == OK for each in replies] == [True, True, may]
+
+
 def test_block_for_a_cutover_to_redis_leaves_the_store_writable():
     admin, put = cluster_with_store(3), f"CLIENT ONCE front %d REV.PUT {KEY} a v"
     assert admin("COMITY.WRITES BLOCKREDIS") == OK
