@@ -188,6 +188,15 @@ def test_only_a_user_who_may_replace_the_store_can_end_its_reservation(rule, may
     assert [each == OK for each in replies] == [True, True, may]
 
 
+def test_store_is_not_evicted():
+    admin = cluster_with_store()
+    before = contents(admin)
+    assert admin("CONFIG SET etcd:maxmemory 1 etcd:maxmemory-policy allkeys-random") == OK
+    assert admin(f"REV.PUT {KEY} other v").startswith("OOM")
+    admin.cluster.run(3000)
+    assert contents(admin) == before
+
+
 def test_block_for_a_cutover_to_redis_leaves_the_store_writable():
     admin, put = cluster_with_store(3), f"CLIENT ONCE front %d REV.PUT {KEY} a v"
     assert admin("COMITY.WRITES BLOCKREDIS") == OK

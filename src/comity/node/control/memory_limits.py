@@ -8,6 +8,7 @@ closed until a restarted node has caught up.
 from collections.abc import Collection, Iterator, Sequence
 
 from comity.formats.keyspace_names import is_database_keyspace
+from comity.keyspaces import spared
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.migrations import COPYING, METADATA_SHARDS
 from comity.node.dispatch.catalogue_lease import LEASE_NS, CatalogueLease
@@ -134,7 +135,8 @@ class MemoryLimits:
             if plain != "maxmemory" or not (limit := settings.number(plain, name)):
                 continue
             groups = self._limited_groups(catalogue, name)
-            policy = settings.text("maxmemory-policy", name)
+            is_store = name in spared.reserved_in(catalogue)
+            policy = "noeviction" if is_store else settings.text("maxmemory-policy", name)
             budget = MemoryBudget(limit, policy, len(groups), is_current=self._ensure_current_limits)
             yield from ((number, budget) for number in groups)
 
