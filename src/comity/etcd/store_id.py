@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import redis
 
+from comity.client.errors import reply_code
 from comity.etcd import place
 from comity.etcd.connections import Ask
 from comity.etcd.options import DEFAULT_KEYSPACE
@@ -23,8 +24,11 @@ async def open_store(ask: Ask, keyspace: str, seen_revision: int) -> tuple[bytes
     cluster, revision = await place.open_map(ask, keyspace, seen_revision)
     key = roster_key(keyspace)
     if ID_SUFFIX not in (roster := as_mapping(await ask("HGETALL", key))):
-        with suppress(redis.exceptions.OutOfMemoryError):  # A full store still serves reads and deletions.
+        try:
             await ask("HSETEX", key, "FNX", "FIELDS", 1, ID_SUFFIX, suffix)
+        except redis.ResponseError as error:
+            if reply_code(error) not in ("OOM", "MISCONF"):  # Without space, reads and deletions still work.
+                raise
         roster = as_mapping(await ask("HGETALL", key))
     return cluster + roster.get(ID_SUFFIX, suffix), revision
 

@@ -14,6 +14,7 @@ from tests.support.waiting import until
 from comity.etcd import space, upkeep
 from comity.etcd.space_options import SpaceOptions
 from comity.formats.etcd_stores import FIRST_LONG, MapInfo
+from comity.keyspaces.front_roster import ID_SUFFIX, roster_key
 from comity.node.dispatch.admission import Admission
 from comity.node.storage.health import DISK_FULL
 from comity.store.types.revisioned import versions
@@ -92,6 +93,8 @@ def test_full_disk_raises_the_alarm_and_still_allows_deletions(site, monkeypatch
         until("a refusal", lambda: not site.redis.config_set("etcd:maxmemory", "1gb"))
     until("the alarm", lambda: alarms(client) == ["NOSPACE"])
     assert health(front) == (503, "ALARM NOSPACE")
+    site.redis.hdel(roster_key("etcd"), ID_SUFFIX)  # As in a store that only the last release has served.
+    client = site.client(site.front())
     assert client.call("Txn", success=[{"request_delete_range": {"key": b"k"}}]).succeeded
     problems.clear()
     assert alarms(client) == []
