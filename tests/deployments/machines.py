@@ -239,10 +239,12 @@ class Machine:
         self.processes[FRONT] = front
         return CompletedProcess((), 0, "", "")
 
-    def front_error(self, address, port, page="/health"):
+    def front_error(self, address, port, page="/readyz"):
         is_there = self.is_active(FRONT) and self.processes[FRONT].address == f"{address}:{port}"
         if not is_there:
             return "connection refused"
+        if page == "/health":  # A store may be full at any time.
+            return "ALARM NOSPACE"
         return "" if page == "/livez" else self.processes[FRONT].error()
 
     def _start_backup(self):

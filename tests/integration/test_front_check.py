@@ -17,8 +17,8 @@ def test_each_failure_and_recovery_of_an_expected_front_is_logged_once(tmp_path,
     expectation, (port,), status = tmp_path / "secrets/node-1" / EXPECT_FRONT_FILE, free_ports(1), 200
 
     async def answer(reader, writer):
-        await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 %d \r\n\r\n" % status)
+        sees_alarm = b" /health " in await reader.readuntil(b"\r\n\r\n")  # The store is full.
+        writer.write(b"HTTP/1.1 %d \r\n\r\n" % (503 if sees_alarm else status))
         writer.close()
 
     async def run():

@@ -28,6 +28,13 @@ EXPECT_FRONT_FILE = "expect-etcd"
 _LISTED = b"data="
 
 
+def front_page(is_standby: bool) -> str:
+    """Return the page that shows whether a front works. On a standby it only has to run, because it waits for
+    the promotion. A full store is no fault of its fronts.
+    """
+    return "/livez" if is_standby else "/health?exclude=NOSPACE"
+
+
 def is_expected(settings: ServerConfig, file: str) -> bool:
     """Return whether the node's secrets have one of the files above."""
     return bool(settings.secrets) and os.path.exists(os.path.join(settings.secrets, file))

@@ -7,7 +7,7 @@ from pathlib import Path
 from comity.observe.background_tasks import ETCD_FRONT
 from comity.observe.log import error_text
 from comity.parsing.addresses import host_in
-from comity.server.expectations import EXPECT_FRONT_FILE
+from comity.server.expectations import EXPECT_FRONT_FILE, front_page
 from comity.server.tls import Tls
 
 INTERVAL_S = 5.0
@@ -15,14 +15,11 @@ TIMEOUT_S = 10.0
 
 
 async def watch_front(tls: Tls, is_standby: Callable[[], bool], log_event: Callable[..., None]) -> None:
-    """Log when the expected front fails, and when it recovers or is no longer expected.
-
-    On a standby it only has to run, because it waits for the promotion.
-    """
+    """Log when the expected front fails, and when it recovers or is no longer expected."""
     reported = ""
     while True:
         await asyncio.sleep(INTERVAL_S)
-        error = await _front_error(tls, "/livez" if is_standby() else "/health")
+        error = await _front_error(tls, front_page(is_standby()))
         if error and not reported:
             log_event(ETCD_FRONT.failure_event, error=error)
         elif reported and not error:

@@ -27,7 +27,7 @@ from comity.ops.login import Login
 from comity.ops.redis_connection import execute
 from comity.parsing.addresses import join_address
 from comity.security.passwords import argon2_hash
-from comity.server.expectations import EXPECT_FRONT_FILE
+from comity.server.expectations import EXPECT_FRONT_FILE, front_page
 from comity.server.tls import CA_CERTIFICATE_FILE
 from comity.store.command_table import TABLE
 
@@ -117,11 +117,10 @@ def is_serving(deployment: Deployment, node: Node) -> bool:
 
 
 def _error_of(deployment: Deployment, node: Node) -> str:
-    """On a standby, a front only has to run. It waits for the promotion."""
     is_standby = any(
         each.status and each.status.writes == "standby" for each in deployment.cluster.statuses()
     )
-    return node.host.front_error(node.address, port_of(deployment), "/livez" if is_standby else "/health")
+    return node.host.front_error(node.address, port_of(deployment), front_page(is_standby))
 
 
 def await_restart(deployment: Deployment, node: Node) -> None:
