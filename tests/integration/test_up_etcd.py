@@ -105,6 +105,24 @@ def test_killed_front_is_reported_until_up_runs_without_fronts(tmp_path, flags):
         assert text.startswith("healthy")
 
 
+def test_up_starts_a_standby_whose_front_waits_for_the_promotion(tmp_path):
+    base = free_base()
+    words = ["up", "--nodes", "1", "--no-probe", "--base-port", str(base), "--data", str(tmp_path / "data")]
+    for more, command in ([], f"CLAIM {'a' * 32} primary"), (["--etcd"], "PROMOTE"):
+        with subprocess.Popen([*COMITY, *words, *more], stdout=subprocess.PIPE, text=True) as up:
+            try:
+                assert any(line.startswith("ready ") for line in up.stdout)
+                with redis.Redis("127.0.0.1", base) as client:
+                    client.execute_command("COMITY.WRITES", *command.split())
+                if more:
+                    until(
+                        "the front serves",
+                        lambda: "ready etcd=" in (tmp_path / "data/etcd-1.log").read_text(),
+                    )
+            finally:
+                up.terminate()
+
+
 def test_rights_of_a_deployed_front_suffice_for_etcd_and_for_no_other_data():
     from tests.support.etcd_front import front_on  # It needs the extra.
 

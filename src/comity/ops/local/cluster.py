@@ -165,10 +165,10 @@ class LocalCluster:
             if not self._wait_ready():
                 return 0 if self.stopping else 1
             self._update_addresses()
-            keyspaces = _report_keyspaces(self._wait_settled())
+            keyspaces = _report_keyspaces(statuses := self._wait_settled())
             self._fronts.forget_earlier([*map(self.address, numbers)], wants_none=not self._has_fronts)
             self._update_fronts()
-            if not self._fronts.wait_ready(READY_TIMEOUT_S, lambda: self.stopping):
+            if not self._wait_for_fronts(statuses):
                 return 0 if self.stopping else 1
             self._print_ready(keyspaces)
             self._update_probe()
@@ -344,6 +344,13 @@ class LocalCluster:
                 break
             time.sleep(POLL_S)
         return statuses
+
+    def _wait_for_fronts(self, statuses: Statuses) -> bool:
+        """Return False if the fronts fail. A cluster that takes no writes starts without waiting for them."""
+        if self._has_fronts and any(each.get("writes", "open") != "open" for each in statuses.values()):
+            print_status("the etcd fronts may wait until this cluster is promoted, or its block is lifted")
+            return True
+        return self._fronts.wait_ready(READY_TIMEOUT_S, lambda: self.stopping)
 
     def _statuses(self) -> Statuses:
         """Return the status of each child that is ready, and of each other node that responds."""
