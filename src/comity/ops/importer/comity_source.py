@@ -10,7 +10,7 @@ from comity.ops.errors import CommandError
 from comity.ops.keyspace_creation import create_keyspace
 from comity.ops.transfer.connection import BulkConnection, is_error
 from comity.ops.transfer.servers import Address, SourceServers, parse_address
-from comity.ops.transfer.stores import describe
+from comity.ops.transfer.stores import describe, unreserved_stores
 from comity.ops.transfer.target import Target
 from comity.store.leaderless.scan import keyspace_of_pattern
 
@@ -54,10 +54,13 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
 def select_stores(servers: SourceServers, target: Target) -> list[str]:
     """Copy the source's etcd stores if the destination takes them. Otherwise describe what is left out."""
     found = servers.find_stores()
-    if not found or not target.takes_stores:
+    if not (servers.is_comity and target.takes_stores):
         return [*map(describe, found)]
-    servers.read_stores(found)
-    target.copy_stores(found)
+    unreserved = unreserved_stores(servers.connection(servers.masters[0]).call, target.limits.stores)
+    if found:
+        servers.read_stores(found)
+    if found or unreserved:
+        target.copy_stores([*found, *unreserved])
     return []
 
 
