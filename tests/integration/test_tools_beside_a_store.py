@@ -30,9 +30,9 @@ def start_node(stack):
     )
 
 
-def create_store(client, value=VALUE):
+def create_store(client, value=VALUE, mark="reserved"):
     for command in (
-        "KEYSPACE CREATE etcd SHARDS 1 SPAREDFROM reserved",
+        f"KEYSPACE CREATE etcd SHARDS 1 SPAREDFROM {mark}",
         f"REV.OPEN {KEY} cluster 0 NEW",
         f"REV.PUT {KEY} {NAME} {value}",
     ):
@@ -232,3 +232,20 @@ def test_import_between_clusters_copies_a_store_but_replaces_one_only_on_request
         client.execute_command("REV.PUT", KEY, NAME, "changed")
         with follower(*words, "--follow", "--replace-all"):
             assert rows_of(client) == rows_of(site.client)
+
+
+def test_source_without_a_reserved_store_replaces_one_only_on_request(site):
+    """No store of format 17 is reserved."""
+    with ExitStack() as stack:
+        url, client = start_node(stack)
+        own, words = rows_of(site.client), ("import", url, "--url", site.url)
+        site.client.flushall()
+        assert "the source is empty" in output_of(*words, "--follow", "--standby", "--replace-all", code=2)
+
+        create_store(client, "unreserved", mark="all")
+        assert "--overwrite" in output_of(*words, code=2)
+        assert "etcd store in keyspace 'etcd'" in output_of(*words, "--follow", code=2)
+        assert rows_of(site.client) == own
+
+        output_of(*words, "--overwrite")
+        assert rows_of(site.client) == rows_of(client)

@@ -250,7 +250,8 @@ def _check_destination(
     if (is_resuming or options.replace_all) and not (is_source_empty or was_cut_over):
         return
     has_keys = any(keys for database in target.key_databases() for keys in target.keys(database))
-    if has_keys and is_source_empty:
+    stores = _endangered_stores(servers, target)
+    if (has_keys or (stores and options.standby)) and is_source_empty:
         raise CommandError(
             f"the source is empty, so --follow would delete the keys of {url}; the source comes first, "
             "and --url names the destination. If both are correct, delete those keys yourself",
@@ -264,11 +265,11 @@ def _check_destination(
         )
     if is_resuming or options.replace_all:
         return
-    for name in _replaced_stores(servers, target, options.standby):
-        if target.call(0, b"REV.CARD", store_key(name.decode())):
-            raise CommandError(
-                f"--follow would replace {describe(name)} at {url}; pass --replace-all if you want that", 2
-            )
+    if stores:
+        when = "" if options.standby else " if the source has or gets one of that name"
+        raise CommandError(
+            f"--follow replaces {describe(stores[0])} at {url}{when}; pass --replace-all to accept that", 2
+        )
     if has_keys or (options.selects_all and target.libraries()):
         raise CommandError(
             f"the destination {url} has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
@@ -277,10 +278,15 @@ def _check_destination(
         )
 
 
-def _replaced_stores(servers: SourceServers | None, target: Target, is_standby: bool) -> list[bytes]:
-    """Return the destination's etcd stores that the source may replace. A backup is not read yet."""
-    own = target.limits.stores if target.takes_stores else set()
-    return sorted(own if servers is None or is_standby else own.intersection(servers.find_stores()))
+def _endangered_stores(servers: SourceServers | None, target: Target) -> list[bytes]:
+    """Return the destination's etcd stores that have keys, if the source can have stores too.
+
+    The source's own are not known yet: format 17 does not mark them, and a front may create one later.
+    """
+    if not (target.takes_stores and (servers is None or servers.is_comity)):
+        return []
+    names = sorted(target.limits.stores)
+    return [name for name in names if target.call(0, b"REV.CARD", store_key(name.decode()))]
 
 
 def _is_known_empty(servers: SourceServers) -> bool:
