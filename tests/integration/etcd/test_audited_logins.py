@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 import redis
-from tests.integration.etcd.test_logins import DENIED, INVALID_TOKEN, OWN_LOGIN, Authority, log_in
 from tests.support.etcd_calls import Failure, request_for
+from tests.support.etcd_logins import DENIED, INVALID_TOKEN, OWN_LOGIN, Authority, log_in
 
 from comity.etcd import access
 from comity.node.clients.audit import MAX_DENIALS_PER_S, AuditTrail

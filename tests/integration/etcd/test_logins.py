@@ -1,10 +1,17 @@
 """Clients of a front have exactly the rights that the cluster gives their user."""
 
-from datetime import UTC, datetime, timedelta
-
 import pytest
 import redis
 from tests.support.etcd_calls import Failure, request_for
+from tests.support.etcd_logins import (
+    DENIED,
+    INVALID_TOKEN,
+    NO_LOGIN,
+    OWN_LOGIN,
+    WRONG_LOGIN,
+    Authority,
+    log_in,
+)
 from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
@@ -13,16 +20,10 @@ from comity.node.runtime.messages.backup import CLUSTER_ID_SETTING
 from comity.ops.deploy.fronts import RULES
 from comity.security import tokens
 from comity.security.passwords import argon2_hash
-from comity.server import certificates
 from comity.server.errors import StartError
 
 pytestmark = pytest.mark.no_processes
 
-NO_LOGIN = Failure(3, "etcdserver: user name is empty")
-WRONG_LOGIN = Failure(3, "etcdserver: authentication failed, invalid user ID or password")
-INVALID_TOKEN = Failure(16, "etcdserver: invalid auth token")
-DENIED = Failure(7, "etcdserver: permission denied")
-OWN_LOGIN = "front:own@"
 READS = {
     "Range": {"key": b"k"},
     "Txn": {"success": [{"request_range": {"key": b"k"}}]},
@@ -60,10 +61,6 @@ def closed(site):
 def answers(client, calls, token=""):
     found = {method: client.call(method, token=token, **fields) for method, fields in calls.items()}
     return {answer if isinstance(answer, Failure) else "served" for answer in found.values()}
-
-
-def log_in(client, name, password):
-    return client.call("Authenticate", name=name, password=password).token
 
 
 def test_every_call_needs_its_permission_also_on_loopback(closed):
@@ -173,27 +170,6 @@ def test_front_with_a_wrong_login_does_not_start(closed):
         with pytest.raises(StartError, match="rejects the front's own user") as caught:
             closed.front(login)
         assert "mistake" not in str(caught.value)
-
-
-class Authority:
-    def __init__(self, directory):
-        self.pair = certificates.create_authority("test", datetime.now(UTC) - timedelta(days=1))
-        node = certificates.issue(
-            self.pair, certificates.Identity("test", "node", "1"), datetime.now(UTC), hosts=["127.0.0.1"]
-        )
-        for name, text in (
-            ("ca.crt", self.pair.certificate),
-            ("node.crt", node.certificate),
-            ("node.key", node.key),
-        ):
-            (directory / name).write_bytes(text)
-
-    def tls(self, user=""):
-        if not user:
-            return (self.pair.certificate,)
-        earlier = datetime.now(UTC) - timedelta(minutes=1)
-        issued = certificates.issue(self.pair, certificates.Identity("test", "user", user), earlier)
-        return self.pair.certificate, issued.key, issued.certificate
 
 
 def test_certificate_names_a_user_but_no_later_one_of_that_name(closed, tmp_path):

@@ -25,6 +25,7 @@ ELSEWHERE = {
     "It needs no answer, and `test_charter_upgrade.py` has it": "charter create",
     "It needs the rows of an old release, so `test_backend_upgrade.py` has it": "upgrade backend",
     "It fails over like the client, so `integration/etcd/test_failover.py` has it": "etcd",
+    "It needs an etcd store, so `integration/etcd/test_space.py` has it": "renumber",
     "It needs a CA, so `test_certificate_logins.py` has this": "certs revoke",
     "The tests of `deploy` give it bad hosts in virtual time": "deploy",
     "A charter needs four replicas, so `test_byzantine.py` has these": "charter apply, charter upgrade, "

@@ -18,7 +18,7 @@ All modules, by subject:
     Settings of groups     logged_settings, feed_activation, memory_limits, unsupported_settings
     Search indexes         index_activation, index_expiry, stemming
     Users                  acl_lease, outdated_users
-    Format versions        cluster_version, auto_finalize, shared_format, raising
+    Format versions        cluster_version, auto_finalize, shared_format, raising, store_survey
     Discovery by clients   topology, cluster_slots, library_changes, sentinel_ports, sentinel_probes
     Time                   clock
 

@@ -23,7 +23,8 @@ STATELESS = _names("""
     command|count,docs,getkeys,getkeysandflags,info,list config|describe,get,history,rewrite discard echo exec
     ft._list ft.aggregate ft.cursor ft.info ft.search function|delete,dump,flush,kill,list,stats hello info
     keyspace|explain,info,list lastsave module|list multi ping quit readonly readwrite replconf replicaof
-    reset role select sentinel|ckquorum,get-master-addr-by-name,get-primary-addr-by-name,master,masters
+    reset rev.copying role select
+    sentinel|ckquorum,get-master-addr-by-name,get-primary-addr-by-name,master,masters
     sentinel|myid,primaries,primary,replicas,sentinels,slaves slaveof time unwatch wait waitaof watch
 """)
 """The commands that leave nothing behind, except in their connection or in the backend."""
@@ -48,8 +49,8 @@ _REJECTED_BY_ADVICE = {
     "use the backend's own tools, such as pg_dump": "bgsave comity.backup comity.digest psync save sync",
     RUN_A_CLUSTER: """
         comity.changes comity.charter comity.clusterid comity.identify comity.signed comity.token|invite
-        comity.writes|block,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate ft.alter
-        ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead swapdb
+        comity.writes|block,blockredis,claim,follow,lift,promote,report ft.aliasadd ft.aliasdel ft.aliasupdate
+        ft.alter ft.create ft.dropindex keyspace|alter,attach,create,drop,isolate,lead,reserve swapdb
     """,
 }
 REJECTED = {name: advice for advice, text in _REJECTED_BY_ADVICE.items() for name in _names(text)}

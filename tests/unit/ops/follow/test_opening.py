@@ -28,7 +28,7 @@ def test_primary_is_blocked_only_if_the_backup_is_its_own(tmp_path, monkeypatch,
     )
     monkeypatch.setattr(opening._Cluster, "call", lambda *_: setting)
     monkeypatch.setattr(opening._Cluster, "block", lambda _: blocks.append(True))
-    target = SimpleNamespace(limits=SimpleNamespace(is_comity=False))
+    target = SimpleNamespace(limits=SimpleNamespace(is_comity=False), takes_stores=False)
     with (
         closing(opening.from_backup(url, "", {}, target)) as source,
         pytest.raises(WritesNotBlockedError, match=error) if error else nullcontext(),
