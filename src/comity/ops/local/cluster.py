@@ -347,7 +347,8 @@ class LocalCluster:
 
     def _wait_for_fronts(self, statuses: Statuses) -> bool:
         """Return False if the fronts fail. A cluster that takes no writes starts without waiting for them."""
-        if self._has_fronts and any(each.get("writes", "open") != "open" for each in statuses.values()):
+        is_closed = any(each.get("writes", "open") != "open" for each in statuses.values() if each)
+        if self._has_fronts and is_closed:
             print_status("the etcd fronts may wait until this cluster is promoted, or its block is lifted")
             return True
         return self._fronts.wait_ready(READY_TIMEOUT_S, lambda: self.stopping)
