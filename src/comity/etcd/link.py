@@ -184,13 +184,16 @@ class Link:
                 call.replies, errors.timed_out if call.outcome_unknown else partial(errors.translate, cause)
             )
         self.problem = None
-        if call.replies and _is_from_standby(call.replies[-1]):
-            executor.pool.close(in_use=True)  # Its map is a copy, which must be opened after the promotion.
+        if call.replies and _needs_opening(call.replies[-1]):
+            executor.pool.close(in_use=True)
         return Outcome(call.replies)
 
 
-def _is_from_standby(reply: Any) -> bool:
-    return isinstance(reply, redis.ReadOnlyError) and STANDBY.endswith(str(reply))
+def _needs_opening(reply: Any) -> bool:
+    """Return whether the map was dropped, or is a standby's copy that must be opened after the promotion."""
+    if isinstance(reply, redis.ReadOnlyError):
+        return STANDBY.endswith(str(reply))
+    return isinstance(reply, redis.ResponseError) and reply_code(reply) == "REPLACED"
 
 
 def _is_rejection(reply: Any) -> bool:

@@ -28,6 +28,16 @@ def test_further_store_and_import_are_short_in_a_new_cluster(site):
         assert not is_long(revision)
 
 
+def test_store_that_is_dropped_under_a_writing_front_is_followed_by_a_short_one(site):
+    client = site.client()
+    seen = client.call("Put", key=b"k").header.revision
+    site.run("KEYSPACE DROP etcd DELETE")
+    revision = until("a put", lambda: getattr(client.call("Put", key=b"k"), "header", None)).revision
+    assert revision > seen
+    assert not is_long(revision)
+    assert site.redis.keys() == []
+
+
 def test_cluster_remembers_that_a_running_store_became_long(site, monkeypatch):
     monkeypatch.setattr(upkeep, "INTERVAL_S", 0.1)
     site.front()

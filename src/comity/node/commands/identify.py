@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from comity.formats import resp
 from comity.keyspaces import long_revisions
 from comity.keyspaces.catalogue import Catalogue, with_tokens
+from comity.keyspaces.databases import identity_of
 from comity.node.auth.acl import DEFAULT_USER_NAME
 from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import MAX_NAME_BYTES, Authenticator, AuthResult
@@ -86,9 +87,18 @@ class IdentifyCommand(Commands):
         return self.updates.change(connection, edit, "the cluster's ID", has_id)
 
     def _revisions(self, connection: Connection, is_long: bool, keyspace: str) -> bytes | None:
-        """Return 1 if a keyspace has had only short revisions, or record that it has long ones."""
-        current = self.updates.control.catalogue
+        """Return 1 if a keyspace has had only short revisions, or record that it has long ones.
+
+        A front asks before it opens a store, so its connection is pinned to that store. After a drop, its
+        writes would otherwise make a new map in `default`, which nobody has opened.
+        """
+        metadata = self.updates.control
+        current = metadata.catalogue
         if not is_long:
+            identity = identity_of(current, 0, keyspace)
+            self.admission.access.set_pin(
+                connection, lambda: identity_of(metadata.catalogue, 0, keyspace) == identity
+            )
             return resp.integer(int(long_revisions.is_short(current, keyspace)))
         if not long_revisions.is_short(current, keyspace):
             return resp.OK

@@ -27,7 +27,7 @@ def test_primary_is_blocked_only_if_the_backup_is_its_own(tmp_path, monkeypatch,
         opening._Cluster, "backup_progress", lambda _: Progress(for_standby=True, newest_ms=1)
     )
     monkeypatch.setattr(opening._Cluster, "call", lambda *_: setting)
-    monkeypatch.setattr(opening._Cluster, "block", lambda _: blocks.append(True))
+    monkeypatch.setattr(opening._Cluster, "block", lambda *_: blocks.append(True))
     target = SimpleNamespace(limits=SimpleNamespace(is_comity=False), takes_stores=False)
     with (
         closing(opening.from_backup(url, "", {}, target)) as source,
