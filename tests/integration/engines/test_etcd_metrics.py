@@ -62,7 +62,7 @@ def test_long_or_trickling_page_is_cut_off(server, lines, line_bytes, pause_s):
 def test_member_that_failed_to_tell_its_quota_is_soon_asked_again(server, monkeypatch):
     now_s, server.parts = 0, []
     monkeypatch.setattr(etcd, "time", SimpleNamespace(monotonic=lambda: now_s))
-    member = etcd.Member(server.address, False)
+    member = etcd.Member(server.address, False, etcd.ANSWER_BYTES)
     with closing(member.channel):
         assert member.read_quota_bytes() == 0
         now_s, server.parts = 5, [GAUGE]
