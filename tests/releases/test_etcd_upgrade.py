@@ -44,7 +44,7 @@ def upgrade(endpoints):
     yield
 
 
-def test_store_keeps_its_history_leases_and_id_and_ends_up_reserved():
+def test_store_keeps_its_history_leases_and_id_and_ends_up_reserved(tmp_path):
     def get(*words):
         return json.loads(endpoints.repeat("get", "--prefix", "", "-w", "json", *words))
 
@@ -59,6 +59,8 @@ def test_store_keeps_its_history_leases_and_id_and_ends_up_reserved():
             "compact 3",
         ):
             endpoints.etcdctl(*words.split())
+        exported = output_of("export", tmp_path / "dump.rdb", "--url", cluster_url(endpoints.cluster))
+        assert "holds only Redis's keys" in exported
         first = get()["header"]
         history = [get(f"--rev={revision}")["kvs"] for revision in range(3, first["revision"] + 1)]
         for step, _ in enumerate(upgrade(endpoints), 1):

@@ -20,13 +20,13 @@ from comity.protocols.quorum.arithmetic import SIBLINGS
 from comity.replica import Committed, EntryKind
 from comity.store.commands.siblings import split_siblings
 from comity.store.commands.two_phase import encode_decide
-from comity.store.engines.layout import HASH_BYTES, VALUE, Cell
+from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.state.txn_table import TxnId
-from comity.store.values.value import REVISIONED_MAP, Value
+from comity.store.types.revisioned.versions import map_at
 
 WITH_SIBLING_CONTEXTS = 11
 """The first cluster format whose backups hold all siblings of a key."""
@@ -169,8 +169,7 @@ class Image:
     def _is_map(self, keyspace: str) -> bool:
         key, shards = store_key(keyspace), self.shard_maps[keyspace]
         machine = self.machines.get(shards.group_of(key))
-        cell = machine.context.cell(key) if machine else None
-        if cell is None or not isinstance(cell[VALUE], Value) or cell[VALUE].kind is not REVISIONED_MAP:
+        if machine is None or map_at(machine.context, key) is None:
             return False
         contexts = [self.machines[number].context for number in shards.groups if number in self.machines]
         return sum(each.keys - count_probe_keys(each.walk) for each in contexts) == 1

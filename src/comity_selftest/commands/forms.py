@@ -135,7 +135,8 @@ _REPLACED = {
         "|{REVOKE} lease-id|{END} 0 -1|{END} 0 -1|{END} 0 -1|{END} 0 1}"
     ),
     "REV.GRANT": "key {5|60} ID lease-id",
-    "REV.TICK": "key [{AFTER} 0 0]",  # If the lease clock ran, the log's time could restart leases.
+    # If the lease clock ran, the log's time could restart leases, as it could end a retention.
+    "REV.TICK": "key [{AFTER} 0 0] [{STORE} [{QUOTA} 100000000] [{KEEP} 0 0]]",
 }
 
 _SPECIAL = {

@@ -63,7 +63,7 @@ def test_every_command_that_reports_has_json() -> None:
     changes |= {f"user {word}" for word in ("add", "password", "remove")} | {"token issue", "token revoke"}
     changes |= {f"charter {word}" for word in ("amend", "apply", "create", "upgrade")}
     changes |= {f"backup {word}" for word in ("start", "run", "stop")}
-    changes |= {"login", "logout", "upgrade backend", "upgrade hold", "upgrade resume"}
+    changes |= {"login", "logout", "upgrade backend", "upgrade hold", "upgrade resume", "renumber"}
     changes |= {name for name, _ in every_command() if name.startswith("deploy ")}
     assert reporting == {name for name, _ in every_command()} - silent - changes - {"audit verify", "changes"}
 

@@ -6,10 +6,9 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.node.groups.local import Replica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.messages.core import StoreSample
-from comity.store.errors import CommandError, EngineError
+from comity.store.errors import EngineError
 from comity.store.types.revisioned import space
-from comity.store.types.revisioned.versions import RevisionedMap
-from comity.store.values.value import REVISIONED_MAP
+from comity.store.types.revisioned.versions import map_at
 
 
 def sample_store(group: Replica, catalogue: Catalogue) -> StoreSample | None:
@@ -20,13 +19,12 @@ def sample_store(group: Replica, catalogue: Catalogue) -> StoreSample | None:
     if not (isinstance(group, LogReplica) and spared.spares(spared.mark_of(catalogue, keyspace), True)):
         return None
     try:
-        value = group.machine.context.value(store_key(keyspace), REVISIONED_MAP)
-    except CommandError, EngineError:  # A failed disk must not prevent the status that reports it.
+        found = map_at(group.machine.context, store_key(keyspace))
+    except EngineError:  # A failed disk must not prevent the status that reports it.
         return None
-    if value is None:
+    if found is None:
         return None
-    found, budget = RevisionedMap(group.machine.context, value), group.eviction.budget
-    header = found.header
+    header, budget = found.header, group.eviction.budget
     return StoreSample(
         keyspace=keyspace,
         revision=header.revision,

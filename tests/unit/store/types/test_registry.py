@@ -18,8 +18,11 @@ from comity.store.values import value
 
 SOURCE = Path(comity.__file__).parent
 PACKAGES = {path.parent for path in SOURCE.glob("store/types/*/transfer.py")}
+ABOUT_STORES = {SOURCE / "ops/transfer/stores.py", SOURCE / "ops/etcd_fronts.py"}
+"""The tools' modules for etcd's stores, which have one type."""
 EXEMPT = {
     *PACKAGES,
+    *ABOUT_STORES,
     SOURCE / "store/values/value.py",  # Declares the kinds.
     SOURCE / "store/values/paged_string.py",  # Stores strings, below the context that the packages use.
     SOURCE / "store/crdt",  # Implements the types of gossip keyspaces, which reject all others.
@@ -97,6 +100,7 @@ def test_operator_tools_take_what_they_know_about_a_type_from_the_registry():
     found = [
         f"{path.relative_to(SOURCE)}:{line}"
         for path in SOURCE.glob("ops/**/*.py")
+        if path not in ABOUT_STORES
         for line in type_knowledge(path.read_text(encoding="utf-8"))
     ]
     assert not found, "add a field to Copying"
