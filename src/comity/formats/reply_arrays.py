@@ -39,6 +39,13 @@ def split_array(reply: bytes) -> list[bytes]:
     return elements
 
 
+def texts_in(reply: bytes) -> list[bytes]:
+    """Return the strings, and the digits of the integers, in an array reply that has nothing else."""
+    return [
+        each.partition(b"\r\n")[2][:-2] if each[:1] == b"$" else each[1:-2] for each in split_array(reply)
+    ]
+
+
 def map_errors(change: Callable[[bytes], bytes], reply: bytes) -> bytes:
     """Return a well-formed reply with `change` applied to each error in it, at any depth."""
     parts, start = [], 0

@@ -7,12 +7,11 @@ before it is finalized, and names what the reservation would break.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
-
-import hiredis
+from typing import NamedTuple
 
 from comity.formats import resp
 from comity.formats.keyspace_names import store_key
+from comity.formats.reply_arrays import texts_in
 from comity.formats.versions import WITH_GUARDED_STORES
 from comity.keyspaces import spared, stores
 from comity.keyspaces.catalogue import Catalogue
@@ -64,21 +63,15 @@ def _contents_of(replies: list[bytes]) -> Contents | bytes:
     if replies[0].startswith((b"-WRONGTYPE", b"-REVLOADING")):
         has_map, is_opened, replies = replies[0].startswith(b"-REVLOADING"), False, [resp.OK, *replies[1:]]
     elif replies[0][:1] != b"-":
-        info = _parse(replies[0])
-        has_map, is_opened = bool(info[0]), bool(info[7])
+        info = texts_in(replies[0])
+        has_map, is_opened = bool(int(info[0])), bool(info[7])
     if error := next((each for each in replies if each[:1] == b"-"), b""):
         return error
-    other_keys = sum(map(_parse, replies[3:])) - has_map
-    unlisted = {*_parse(replies[1])} - {*_parse(replies[2])}  # Only newer fronts join the roster.
+    other_keys = sum(int(each[1:]) for each in replies[3:]) - has_map
+    unlisted = {*texts_in(replies[1])} - {*texts_in(replies[2])}  # Only newer fronts join the roster.
     old_fronts = tuple(sorted(url.decode(errors="replace") for url in unlisted))
     # No front may have opened a store yet that was imported or restored.
     return Contents(is_opened or (has_map and not other_keys), other_keys, old_fronts)
-
-
-def _parse(reply: bytes) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    return reader.gets()
 
 
 @dataclass(eq=False)

@@ -2,11 +2,9 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
-
-import hiredis
 
 from comity.formats.keyspace_names import store_key
+from comity.formats.reply_arrays import texts_in
 from comity.keyspaces import spared
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.front_roster import UNATTENDED, is_front, roster_key
@@ -35,7 +33,7 @@ def fronts_by_keyspace(
 def _fronts_of(router: KeyRouter, catalogue: Catalogue, name: str) -> StoreFronts | None:
     if (info := _read(router, b"REV.INFO", store_key(name))) is None:
         return None
-    leases, opened_by = info[2], info[7]
+    leases, opened_by = int(info[2]), info[7]
     if not opened_by and spared.mark_of(catalogue, name) != spared.RESERVED:
         return None  # It is a Redis application's map.
     live, roster = (_read(router, b"HKEYS", key(name)) for key in (fronts_key, roster_key))
@@ -45,14 +43,13 @@ def _fronts_of(router: KeyRouter, catalogue: Catalogue, name: str) -> StoreFront
     return StoreFronts(_listed(live), _listed(down), leases, UNATTENDED in roster and not down)
 
 
-def _read(router: KeyRouter, command: bytes, key: bytes) -> list[Any] | None:
+def _read(router: KeyRouter, command: bytes, key: bytes) -> list[bytes] | None:
     """Return the reply of the local replica, or None if there is none or it fails."""
-    group, reader = router.tables[0].route_key(key), hiredis.Reader()
+    group, reply = router.tables[0].route_key(key), b""
     if isinstance(group, LogReplicaBase) and not group.installing_snapshot:
         with suppress(EngineError):  # A failed disk must not prevent the status that reports it.
-            reader.feed(b"".join(group.machine.read([[command, key]], 2)))
-    reply = reader.gets()
-    return reply if isinstance(reply, list) else None
+            reply = b"".join(group.machine.read([[command, key]], 2))
+    return texts_in(reply) if reply[:1] == b"*" else None
 
 
 def _listed(urls: Iterable[bytes]) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from comity.keyspaces.backends.choice import Request, choose
 from comity.keyspaces.backends.datasets import survey
 from comity.keyspaces.backends.descriptions import join_shared
 from comity.keyspaces.catalogue import KeyspaceError
-from comity.keyspaces.spared import MARKS
+from comity.keyspaces.spared import MARKS, RESERVED
 from comity.placement import slot_of
 from comity.protocols.engine.contract import (
     DESCRIPTION,
@@ -444,7 +444,7 @@ def test_rows_of_two_backends_may_have_one_name(backend):
     assert cluster.pipe("SELECT 1", "INCR a", "SELECT 2", "INCR a") == (OK + b":2\r\n") * 2
 
 
-@pytest.mark.parametrize("mark", MARKS)
+@pytest.mark.parametrize("mark", [each for each in MARKS if each != RESERVED])  # That one hides the keys.
 def test_attached_keyspace_is_spared_by_the_flushes_that_have_spared_it(backend, mark):
     old = filled(backend)
     assert old.pipe(f"CONFIG SET far:comity-spared-from {mark}") == OK
