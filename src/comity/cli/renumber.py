@@ -19,7 +19,7 @@ COMMAND = "renumber"
 RISK = (
     "The store's revisions will go back. Wherever a revision serves as a fencing token, a stale holder then\n"
     "outranks every new one. Stop the holders of locks, and reset each stored token. The history is lost,\n"
-    "watchers must list again, and the store serves nobody until this command ends."
+    "watchers must list again, and the store rejects all calls until this command ends."
 )
 
 

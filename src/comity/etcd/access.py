@@ -64,7 +64,7 @@ class _Rights(NamedTuple):
     unannounced: Needs
     """The allowed commands that run without an audit record."""
     credential: Credential | None
-    """What a node has identified the caller by, or None if it is nobody."""
+    """The credential that a node has accepted, or None if it has identified no user."""
     has_idle_token: bool = False
 
 

@@ -62,7 +62,7 @@ class Members:
             await self.register()
 
     async def leave(self) -> None:
-        """Remove this front from the roster and the list, because it was told to stop."""
+        """Remove this front from the roster and the list, when it is stopped on purpose."""
         with suppress(CallError):
             for key in (self._roster_key, self._key):
                 await self._link.others.submit(("HDEL", key, self._url))

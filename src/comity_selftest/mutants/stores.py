@@ -28,7 +28,7 @@ def settings_with_cluster_id(image: Image) -> dict[str, str]:
 
 
 def continue_from_copy(target: RevisionedMap, seen: int = 0, *_: object, **__: object) -> None:
-    """Go on from the revision that was copied, although the source may have gone further."""
+    """Continue from the copied revision, although the source may have advanced."""
     target.is_changed = True
     target.header.revision = target.header.compacted = max(target.header.revision, seen, 1)
 

@@ -52,7 +52,7 @@ class Leases:
         """Return why IDs with TTLs in seconds cannot be the leases at some time in a span, or ""."""
         for lease, ttl_s in copied.items():
             if ttl_s * SECOND_NS != self._ttls_ns.get(lease):
-                return f"has lease {lease} with a TTL of {ttl_s} s, which nobody has granted"
+                return f"has lease {lease} with a TTL of {ttl_s} s, which was never granted"
             if self._gone_ns.get(lease, from_ns) < from_ns:
                 return f"has lease {lease}, which had ended"
         for lease, renewals in self._renewals.items():

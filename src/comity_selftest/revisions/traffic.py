@@ -90,7 +90,7 @@ class Traffic:
             ticks = [each for each in self.ledger.named("TICK") if each.outcome != OK and each.ended_ns]
             steady_since_ns = max([steady_since_ns, *(each.ended_ns for each in ticks)])
             if link.now_ns > steady_since_ns + LEASES_END_NS:
-                raise ViolationFound("lease", f"leases that nobody renews do not end: {call.reply}")
+                raise ViolationFound("lease", f"leases without renewals do not end: {call.reply}")
             yield 5 * POLL_NS
         last = Txn((), (Put("last", "value"), Range(EVERYTHING)), ())
         while (call := (yield from self.programs.send(link, last))).outcome != OK:

@@ -1,4 +1,4 @@
-"""Redis's commands neither read nor change an etcd store, whoever sends them, and however.
+"""Redis's commands neither read nor change an etcd store, for any user and on any path.
 
 The commands come from the command table and their arguments from their syntax, so new ones are covered.
 """

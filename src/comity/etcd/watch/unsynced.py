@@ -199,7 +199,7 @@ class UnsyncedReader:
             await asyncio.sleep(POLL_S)
 
     async def _set_concerned_aside(self, batch: Batch) -> None:
-        """Move the watchers that a large revision concerns to their own queue, so that the others go on."""
+        """Give the watchers of a large revision their own queue, so that the others continue."""
         watchers, ranges = batch.watchers, sorted({(each.start, each.end) for each in batch.watchers})
         if batch.concerned:
             self._put_back((each for each in watchers if each in batch.concerned), self._held)

@@ -90,7 +90,7 @@ class IdentifyCommand(Commands):
         """Return 1 if a keyspace has had only short revisions, or record that it has long ones.
 
         A front asks before it opens a store, so its connection is pinned to that store. After a drop, its
-        writes would otherwise make a new map in `default`, which nobody has opened.
+        writes would otherwise make a new map in `default`, which no front has opened.
         """
         metadata = self.updates.control
         current = metadata.catalogue

@@ -147,8 +147,8 @@ def _obstacles_of(name: str, contents: Contents, users: Mapping[bytes, Permissio
     if losers := [user for user in sorted(users) if loses_access(users[user], name)]:
         shown = ", ".join(each.decode(errors="backslashreplace") for each in losers)
         reasons.append(
-            f"the users who would lose the etcd store {name} ({shown}) to get the rule "
-            f"~{store_key(name).decode()}, or -@revmap if they do not need it"
+            f"the users who would lose the etcd store {name} ({shown}) to get the selector "
+            f"(~{store_key(name).decode()} +@revmap), or -@revmap if they do not need it"
         )
     if contents.other_keys:
         reasons.append(f"the other keys in the etcd store's keyspace {name} to be renamed or deleted")

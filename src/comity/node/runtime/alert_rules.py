@@ -231,7 +231,7 @@ def etcd_fronts_in(cluster: AlertInput) -> dict[str, StoreFronts]:
 
 
 def etcd_fronts_down(cluster: AlertInput) -> Findings:
-    """Find fronts that have ceased to serve, without being told to stop."""
+    """Find fronts that no longer serve, and were not stopped on purpose."""
     return {
         f"front {url}": f"is down, or cannot serve the etcd store in keyspace {name}"
         for name, fronts in etcd_fronts_in(cluster).items()

@@ -285,7 +285,7 @@ def _long_revisions(survey: Survey) -> Iterator[Problem]:
     for subject, store in etcd_stores(survey.alert_input).items():
         command = f"`comity renumber --keyspace {store.keyspace}`"
         if store.is_renumbering:
-            text = "its etcd store is being renumbered, and serves nobody"
+            text = "its etcd store is being renumbered, and rejects all calls"
             remedy = f"If {command} has been interrupted, run it again."
             yield _problem(PROBLEM, "store-renumbering", "keyspaces", subject, text, remedy)
         elif is_long(store.revision):

@@ -161,7 +161,7 @@ def files_that_have(is_wanted):
 
 
 def test_only_known_places_can_make_the_client_resend_every_call():
-    """Whoever adds a place must make sure that the client gets it only for a call that was not executed."""
+    """A new place may send such a status only for a call that was not executed."""
 
     def uses(*names):
         return files_that_have(lambda node: isinstance(node, ast.Attribute) and node.attr in names)

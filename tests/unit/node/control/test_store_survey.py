@@ -59,7 +59,7 @@ def test_upgrade_waits_for_all_that_the_reservation_would_break():
         ["HSET", roster_key("etcd"), URL, "name"],
         "DEL etcd:other",
         "ACL SETUSER jobs -@revmap",
-        f"ACL SETUSER vault resetkeys ~{KEY}",
+        f"ACL SETUSER vault (~{KEY} +@revmap)",
     ]
     for remedy in remedies:
         assert not cluster.finalizes_within(12)

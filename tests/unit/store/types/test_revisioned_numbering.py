@@ -132,7 +132,7 @@ def test_import_is_short_if_both_sides_are(format_, opening, source_revision, is
 
 
 @WAYS
-def test_long_revisions_are_remembered_through_copies_that_nobody_opens(way):
+def test_long_revisions_are_remembered_through_unopened_copies(way):
     site = store(opening="")
     seen = site.revision
     for source in (store(OLD), store(), store()):

@@ -220,7 +220,7 @@ def open_map(target: RevisionedMap, args: list[bytes]) -> bytes:
 
 
 def _note_short_history(target: RevisionedMap) -> None:
-    """Record that a map is short, if it is. It must not be a copy, whose source may have gone on."""
+    """Record that a map is short, if it is. It must not be a copy, whose source may have advanced."""
     header = target.header
     is_news = header.numbering is Numbering.UNKNOWN and not is_long(header.revision)
     if is_news and target.ctx.format >= WITH_GUARDED_STORES:

@@ -52,8 +52,8 @@ def jump(header: Header, now_ms: int, seen: int) -> None:
 def may_have_shown_long(header: Header) -> bool:
     """Return whether clients may have seen long revisions of a map, or of one that it has replaced.
 
-    They have not if it is only a copy that nobody has opened or written, like a standby's. Such a copy can
-    follow its source to short revisions.
+    They have not if it is only a copy that no client has opened or written, like a standby's. Such a copy
+    can follow its source to short revisions.
     """
     if header.numbering is not Numbering.UNKNOWN or header.is_loading:
         return header.numbering is Numbering.LONG
